@@ -34,7 +34,7 @@ class FinishWatch:
         self.sends_heartbeats = sends_heartbeats
 
     async def run(self, timeout: float, is_current: Callable[[], bool]) -> None:
-        previous: slow_start.Sample | None = None
+        previous: slow_start.ProcessSample | None = None
         with contextlib.closing(IOThread("finishing")) as proc:
             while is_current() and (roots := list(self._ranks().command_pids.values())):
                 current = await proc.do(partial(slow_start.sample, roots, dict(self._socket.activity)))

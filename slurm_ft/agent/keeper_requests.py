@@ -11,7 +11,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.launch.base import KeeperRequest
+from slurm_ft.launch.base import KeeperStepRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.keeper import start_local_keeper
 from slurm_ft.run_folder.paths import RunPaths
@@ -72,6 +72,6 @@ class KeeperRequests:
             self._send_heartbeat()  # the controller starts the keepers in their own job step
             return
         try:
-            start_local_keeper(KeeperRequest(self._paths, (self._host,), 1, self._spec.policy.orphan_timeout))
+            start_local_keeper(KeeperStepRequest(self._paths, (self._host,), 1, self._spec.policy.orphan_timeout))
         except LaunchError:
             self._start_deadline = 0.0

@@ -36,7 +36,7 @@ MIN_INTERVAL = 1.0
 MAX_INTERVAL = 30.0
 
 
-class Sample(NamedTuple):
+class ProcessSample(NamedTuple):
     """The processes of a node's ranks at one time. A process whose counters cannot be read has None."""
 
     at: float
@@ -44,21 +44,21 @@ class Sample(NamedTuple):
     answers: dict[int, Activity]
 
 
-def sample(roots: Collection[int], answers: dict[int, Activity]) -> Sample:
+def sample(roots: Collection[int], answers: dict[int, Activity]) -> ProcessSample:
     processes: dict[int, procfs.Usage | None] = {}
     for pid in procfs.families(roots):
         try:
             processes[pid] = procfs.usage(pid)
         except OSError:
             processes[pid] = None
-    return Sample(time.monotonic(), processes, answers)
+    return ProcessSample(time.monotonic(), processes, answers)
 
 
 def sampling_interval(timeout: float) -> float:
     return min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
 
 
-def has_worked(before: Sample, after: Sample, idle_write_rate: float = 0) -> bool:
+def has_worked(before: ProcessSample, after: ProcessSample, idle_write_rate: float = 0) -> bool:
     """Returns whether any process has computed, read or written between two samples.
 
     NCCL and RCCL spin while they wait, also in threads of their own. So if a process answers that it stays in one
@@ -138,7 +138,7 @@ class StartupWatch:
         elapsed = 0.0
         idle = 0.0
         is_slow = False
-        previous: Sample | None = None
+        previous: ProcessSample | None = None
         with contextlib.closing(IOThread("startup")) as proc:
             while True:
                 await asyncio.sleep(self._interval)

@@ -26,7 +26,7 @@ WAITING = re.compile(r"/torch/(distributed|autograd|nn/parallel|cuda)/|/torchft/
 
 
 class Place(NamedTuple):
-    """See `hang_suspects.Position`."""
+    """See `hang_suspects.RankPosition`."""
 
     code: str = ""
     waits: bool = False

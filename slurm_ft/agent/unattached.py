@@ -38,7 +38,7 @@ NO_HOOKS = (
 )
 
 
-class Process(NamedTuple):
+class UnattachedProcess(NamedTuple):
     """A process without a connection to the agent.
 
     Attributes:
@@ -83,7 +83,7 @@ class AttachmentWatch:
         self._warn = warn
         self._on_training = on_training
         self._has_warned = False
-        self._last_seen: Process | None = None
+        self._last_seen: UnattachedProcess | None = None
         self._ended = False
 
     async def run(self) -> None:
@@ -121,7 +121,7 @@ class AttachmentWatch:
     def cancel(self) -> None:
         self._ended = True
 
-    def _end_with(self, training: Process) -> None:
+    def _end_with(self, training: UnattachedProcess) -> None:
         reason = f"slurm-ft could not attach to {_describe(training)}"
         self._warn_once(f"{reason}: {COST}")
         if not self._ended and not self._trains():
@@ -134,15 +134,15 @@ class AttachmentWatch:
             self._warn(warning)
 
 
-def _suspicion(process: Process) -> str:
+def _suspicion(process: UnattachedProcess) -> str:
     return f"slurm-ft could not attach to {_describe(process)}. If that is the training, {COST}"
 
 
-def _describe(process: Process) -> str:
+def _describe(process: UnattachedProcess) -> str:
     return f"`{process.name}`, {process.cause or 'which is not a Python program'}"
 
 
-def unattached_processes(root: int, connected: Collection[int]) -> list[Process]:
+def unattached_processes(root: int, connected: Collection[int]) -> list[UnattachedProcess]:
     """Returns the process `root` and its descendants, parents first, except those that are connected."""
     found = []
     for pid in (root, *procfs.descendants(root)):
@@ -152,7 +152,7 @@ def unattached_processes(root: int, connected: Collection[int]) -> list[Process]
     return found
 
 
-def _inspect(pid: int) -> Process:
+def _inspect(pid: int) -> UnattachedProcess:
     argv = procfs.argv(pid)
     threads = procfs.thread_names(pid)
     name = Path(argv[0]).name
@@ -165,7 +165,7 @@ def _inspect(pid: int) -> Process:
             cause = NESTED_LAUNCHER
         elif cause == NOT_THE_RANK and "--multiprocessing-fork" in argv:
             cause = SPAWNED
-    return Process(
+    return UnattachedProcess(
         name=name,
         cause=cause,
         trains=any(thread.startswith(TRAINING_THREADS) for thread in threads),

@@ -14,7 +14,7 @@ import click
 from slurm_ft import env
 from slurm_ft.cli import common
 from slurm_ft.cli.memory_options import memory_options
-from slurm_ft.core.memory import Workload, gigabytes
+from slurm_ft.core.memory import MemoryWorkload, gigabytes
 from slurm_ft.core.spec import CONTAINER_RUNTIMES
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.health import software
@@ -225,14 +225,16 @@ def _check_site(as_json: bool) -> list[dict[str, str]]:
     return [finding._asdict() for finding in found]
 
 
-def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:
+def _workload(options: dict[str, Any], gpus: int | None) -> MemoryWorkload | None:
     """Returns the run that --parameters describes, if given."""
     given = {name: options[name] for name in ("mode", "fragments", "keeper", "nodes") if options[name] is not None}
     if options["parameters"] is None:
         if given:
             raise UsageError("a memory estimate needs the model's size", "add for example --parameters 8B")
         return None
-    return Workload(options["parameters"], gpus=gpus or len(all_gpus()) or 8, copies=options["copies"] or 1, **given)
+    return MemoryWorkload(
+        options["parameters"], gpus=gpus or len(all_gpus()) or 8, copies=options["copies"] or 1, **given
+    )
 
 
 def _print_software(python: str, report: software.SoftwareReport) -> None:

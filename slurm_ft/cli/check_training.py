@@ -19,8 +19,8 @@ from slurm_ft.node.rank_command import IMAGE_PYTHON
 from slurm_ft.settings import config
 from slurm_ft.submit.batch_step import is_secondary_task
 from slurm_ft.training_check import report
-from slurm_ft.training_check.check import Request, TrainingCheck
-from slurm_ft.training_check.launch import Launcher
+from slurm_ft.training_check.check import CheckRequest, TrainingCheck
+from slurm_ft.training_check.launch import ScriptRunner
 from slurm_ft.training_check.parts import PARTS
 from slurm_ft.training_check.verdict import Result
 
@@ -67,7 +67,7 @@ def _run_and_print(check: TrainingCheck, names: Collection[str], as_json: bool) 
     return results
 
 
-def _request(options: Mapping[str, Any], timeout: float) -> Request:
+def _request(options: Mapping[str, Any], timeout: float) -> CheckRequest:
     settings = config.settings(os.environ, Path.cwd()).defaults()
     # A shell from ssh lacks the job's nodes, and one in a container lacks Slurm.
     is_in_job = {"SLURM_JOB_ID", "SLURM_JOB_NODELIST"} <= os.environ.keys() and shutil.which("srun") is not None
@@ -79,8 +79,8 @@ def _request(options: Mapping[str, Any], timeout: float) -> Request:
     run_options += [f"--env={variable}" for variable in options["environment"]]
     run_options += ["--no-zygote"] if options["no_zygote"] else []
     python = options["python"] or (IMAGE_PYTHON if image else python_on_path())
-    return Request(
-        launcher=Launcher(python, run_options, timeout),
+    return CheckRequest(
+        launcher=ScriptRunner(python, run_options, timeout),
         parent=Path(options["shared"] or settings.get("runs", "runs")),
         is_in_job=is_in_job,
         gpus=options["gpus"],

@@ -14,7 +14,7 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
-from slurm_ft.node_records.store import Reader
+from slurm_ft.node_records.store import RecordReader
 from slurm_ft.node_records.summary import Summary
 from slurm_ft.observe import nodes
 from slurm_ft.observe.text import plural
@@ -25,7 +25,7 @@ from slurm_ft.util.units import parse_duration
 MONTH = re.compile(r"[0-9]{4}-[0-9]{2}")
 
 
-class Reading(NamedTuple):
+class LoadedSummary(NamedTuple):
     """A summary, where its records came from, and how many files of each user were ignored."""
 
     summary: Summary
@@ -74,7 +74,7 @@ def nodes_command(
         click.echo("\n".join(nodes.lines(summary, source, show_all)))
 
 
-def read_records(since: str | None, until: str | None, runs_folder: str, own: bool = False) -> Reading:
+def read_records(since: str | None, until: str | None, runs_folder: str, own: bool = False) -> LoadedSummary:
     """Sums up the site's records, or else the user's runs. Raises UsageError."""
     settings = config.settings(os.environ, Path.cwd())
     now = time.time()
@@ -91,12 +91,12 @@ def read_records(since: str | None, until: str | None, runs_folder: str, own: bo
                 "the setting node_records is not set, so only your runs were read: "
                 "see `slurm-ft docs administration node-records`"
             )
-        return Reading(summary, f"your runs in {runs_folder}", {})
-    reader = Reader(Path(directory), start, end)
+        return LoadedSummary(summary, f"your runs in {runs_folder}", {})
+    reader = RecordReader(Path(directory), start, end)
     summary = Summary(reader.read(), start, end)
     for user, count in sorted(reader.ignored.items()):
         common.warn(f"ignored {plural(count, 'file')} of {nodes.user_name(user)}: invalid, or too many for one day")
-    return Reading(summary, f"records in {directory}", reader.ignored)
+    return LoadedSummary(summary, f"records in {directory}", reader.ignored)
 
 
 def _parse_time(text: str, now: float) -> float:

@@ -117,7 +117,7 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     from slurm_ft.observe import runs
     from slurm_ft.plan import rates
     from slurm_ft.plan.advice import PlanInputs
-    from slurm_ft.plan.simulate import Recovery
+    from slurm_ft.plan.simulate import RecoveryTimes
 
     table = options.pop("failures")
     since = options.pop("records")
@@ -128,7 +128,7 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     given = {name: value for name, value in options.items() if value is not None}
     given["gpus"], given["memory"] = given.pop("gpus_per_node", None), given.pop("gpu_memory")
     _resolve_model(given)
-    recovery = Recovery()
+    recovery = RecoveryTimes()
     measured_rates = None
     if run is not None:
         measured = rates.from_run(runs.find(run, runs_folder))

@@ -37,7 +37,7 @@ from slurm_ft.submit import arrays, queue_folder, srun_options
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, job_settings, parse_arguments, sbatch_value
 from slurm_ft.submit.layout import ScriptSize, nodes_for_script
 from slurm_ft.submit.program_checks import check_before_queue, check_dashes, script_of
-from slurm_ft.submit.script_submission import Submission, missing_options
+from slurm_ft.submit.script_submission import ScriptSubmission, missing_options
 from slurm_ft.submit.scripts import prologue, run_line, sbatch_lines, shell
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
@@ -65,7 +65,7 @@ def typed_sbatch_options(options: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int | None]:
+def build_submission(script: Script, options: dict[str, Any]) -> tuple[ScriptSubmission, str, int | None]:
     """Returns the sbatch call for a script. If they are known, also its run folder and its node count.
 
     Raises UsageError if the script is certain to fail at its `slurm-ft run`.
@@ -128,7 +128,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
         _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
     if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
         argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
-    request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
+    request = ScriptSubmission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
     return replace(request, queue_folder=queued), run_dir, nodes
 
 
@@ -154,7 +154,7 @@ def _plain_run_dir(script: Script, effective: dict[str, Any], options: dict[str,
     return "" if directory is None or folder.startswith("~") else os.path.abspath(Path(directory, folder))
 
 
-def _surroundings(script: Script, line: run_line.RunLine) -> prologue.Surroundings:
+def _surroundings(script: Script, line: run_line.RunLine) -> prologue.ScriptSurroundings:
     return prologue.of_run(script.options, _commands_before(script, line.command), line.command)
 
 

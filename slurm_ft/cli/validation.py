@@ -15,7 +15,7 @@ from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.spec_options import make_spec, preset_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
-from slurm_ft.submit.scripts.prologue import Surroundings
+from slurm_ft.submit.scripts.prologue import ScriptSurroundings
 
 INDEPENDENT_OPTIONS = frozenset(
     {"name", "run_dir", "runs", "jit_dir", "environment", "on_event", "health_check", "tail"}
@@ -54,7 +54,7 @@ def check_run_line(
     given: Mapping[str, Any],
     program: Sequence[str],
     nodes: int | None,
-    surroundings: Surroundings,
+    surroundings: ScriptSurroundings,
 ) -> None:
     """Validates a script's `slurm-ft run` before the queue. Raises UsageError if it is certain to fail.
 

@@ -19,10 +19,10 @@ from functools import partial
 from typing import Any
 
 from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.last_write import LastWrite
-from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.checkpoints.memory_release import MemoryRelease
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
@@ -57,7 +57,7 @@ from slurm_ft.controller.services.notify import Notifier
 from slurm_ft.controller.services.spares import ReturnWatch, SpareWatch
 from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.services.standbys import Standbys
-from slurm_ft.controller.startup import Startup
+from slurm_ft.controller.startup import SessionStartup
 from slurm_ft.controller.state_writer import StateWriter
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
@@ -151,7 +151,7 @@ class Controller:
         self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)
         self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
         self.liveness = LivenessMonitor(spec, supervisor, self.peers, self._prober, self._launcher.can_probe_hosts)
-        self.checkpoints = CheckpointManager(
+        self.checkpoints = CheckpointCoordinator(
             self.paths, spec, supervisor, self.peers, self._clock, self.recorder.writer, hangs.all_ranks_wait
         )
         self.layout = LayoutCheck(spec, supervisor)
@@ -258,7 +258,7 @@ class Controller:
             layout=self.layout,
             protection=self.protection,
         )
-        self.startup = Startup(
+        self.startup = SessionStartup(
             paths=self.paths,
             spec=self._spec,
             session=session,

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import TypeGuard, get_args
 
 from slurm_ft.controller.agents import AgentKey, Peer, Peers, shutdown_command
+from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
-from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.detect.failure_detector import FailureDetector
@@ -31,7 +31,7 @@ from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.survivors import SurvivorNotifier
 from slurm_ft.controller.training import TrainingTracker
-from slurm_ft.core.event_data import Agent
+from slurm_ft.core.event_data import AgentData
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import is_finishing
 from slurm_ft.core.spec import Policy
@@ -62,7 +62,7 @@ class Dispatcher:
     training: TrainingTracker
     failures: FailureDetector
     survivors: SurvivorNotifier
-    checkpoints: CheckpointManager
+    checkpoints: CheckpointCoordinator
     stopper: Stopper
     preemption: PreemptionCheck
     jit: JitTracker
@@ -89,7 +89,7 @@ class Dispatcher:
         elif message["type"] == "hello":
             self._on_hello(name, message)
         elif message["type"] == "unfit":  # the agent may exit without ever sending a hello
-            agent: Agent = {"step": message["step"], "index": message["index"], "host": message["host"]}
+            agent: AgentData = {"step": message["step"], "index": message["index"], "host": message["host"]}
             self.supervisor.record(Kind.HOST_UNFIT, message["replica"], **agent, what=message["what"])
         elif message["type"] == "disconnected":
             self.peers.mark_disconnected(name, time.monotonic())

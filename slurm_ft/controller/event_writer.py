@@ -28,7 +28,7 @@ NOT_RESPONDING = "the run folder's file system is not responding"
 
 
 @dataclass(frozen=True)
-class Backlog:
+class UnwrittenEvents:
     """Events that could not be written: since when (monotonic seconds), how many, and why."""
 
     since: float
@@ -49,7 +49,7 @@ class EventWriter:
         self._write_began: float | None = None  # None between writes
         self._failing_since: float | None = None  # None while writes succeed
         self._error = ""
-        self._cleared_backlog: Backlog | None = None
+        self._cleared_backlog: UnwrittenEvents | None = None
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
         self._thread.start()
@@ -65,17 +65,17 @@ class EventWriter:
             self._changed.notify_all()
 
     @property
-    def backlog(self) -> Backlog | None:
+    def backlog(self) -> UnwrittenEvents | None:
         """The current backlog, or None if writes are succeeding."""
         with self._changed:
             count = len(self._waiting) + self._writing
             if self._failing_since is not None:
-                return Backlog(self._failing_since, count, self._error)
+                return UnwrittenEvents(self._failing_since, count, self._error)
             if self._write_began is not None and self.stalled:
-                return Backlog(self._write_began, count, NOT_RESPONDING)
+                return UnwrittenEvents(self._write_began, count, NOT_RESPONDING)
             return None
 
-    def pop_cleared_backlog(self) -> Backlog | None:
+    def pop_cleared_backlog(self) -> UnwrittenEvents | None:
         """Returns, once, the last backlog that has since been written."""
         with self._changed:
             ended = self._cleared_backlog
@@ -144,7 +144,7 @@ class EventWriter:
                 self._changed.wait(RETRY_INTERVAL)
                 return True
             if was_late:
-                self._cleared_backlog = Backlog(since, self._writing, self._error or NOT_RESPONDING)
+                self._cleared_backlog = UnwrittenEvents(since, self._writing, self._error or NOT_RESPONDING)
             self._writing = 0
             self._failing_since = None
             self._error = ""

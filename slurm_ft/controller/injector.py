@@ -14,7 +14,7 @@ from pathlib import Path
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.requests import InjectRequest
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
@@ -70,7 +70,7 @@ class Injector:
         events: EventWriter,
         peers: Peers,
         state: Callable[[], RunState],
-        record: Record,
+        record: RecordEvent,
     ) -> None:
         self._paths = paths
         self._spec = spec

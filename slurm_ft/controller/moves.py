@@ -21,7 +21,7 @@ from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_decisions import unwanted
 from slurm_ft.core.move_state import Method, Move
-from slurm_ft.core.saves import STOP, TRAINING_HAS_ENDED, Save
+from slurm_ft.core.saves import STOP, TRAINING_HAS_ENDED, PendingSave
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.errors import RunFolderError
@@ -70,7 +70,9 @@ class MoveCoordinator:
         if error or all_paused or move.method is Method.PEERS:
             self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)
 
-    def _await_snapshot(self, peer: Peer, replica: Replica, save: Save, status: protocol.PauseStatus | None) -> None:
+    def _await_snapshot(
+        self, peer: Peer, replica: Replica, save: PendingSave, status: protocol.PauseStatus | None
+    ) -> None:
         if status is None or status["id"] != save.pause_id:
             self._send(peer, replica, save.pause_id, STOP)
             return

@@ -17,13 +17,13 @@ from dataclasses import replace
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoints.manager import CheckpointManager
+from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.history import History
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import notes
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.events import Kind
-from slurm_ft.core.protection import Description, Setup, assess, describe_temporary
+from slurm_ft.core.protection import Setup, StateDescription, assess, describe_temporary
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import State
@@ -44,7 +44,7 @@ class ProtectionTracker:
     """
 
     def __init__(
-        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, checkpoints: CheckpointManager, copies: int
+        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, checkpoints: CheckpointCoordinator, copies: int
     ) -> None:
         self._spec = spec
         self._supervisor = supervisor
@@ -52,7 +52,7 @@ class ProtectionTracker:
         self._checkpoints = checkpoints
         self._copies = copies
         self._by_node: dict[tuple[int, int], list[Packet]] = {}
-        self._descriptions: Counter[Description] = Counter()  # how many nodes give each
+        self._descriptions: Counter[StateDescription] = Counter()  # how many nodes give each
         self._described_replica: int | None = None  # the first one whose rank 0 has trained
         self._stated: Mapping[str, Any] | None = None  # this session's latest PROTECTION event
         self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
@@ -75,8 +75,8 @@ class ProtectionTracker:
             return
         self._by_node[node] = descriptions
         known = set(self._descriptions)
-        self._descriptions += Counter(map(Description.from_json, descriptions))
-        self._descriptions -= Counter(map(Description.from_json, previous))
+        self._descriptions += Counter(map(StateDescription.from_json, descriptions))
+        self._descriptions -= Counter(map(StateDescription.from_json, previous))
         is_first = self._described_replica is None and peer.index == 0
         if is_first:
             self._described_replica = peer.replica

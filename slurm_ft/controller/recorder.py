@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from slurm_ft.controller.event_writer import Backlog, EventWriter
+from slurm_ft.controller.event_writer import EventWriter, UnwrittenEvents
 from slurm_ft.controller.loop import REPLICA_LOCAL
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.run_folder.lease import LeaseHolder
@@ -37,7 +37,7 @@ class Recorder:
         self.session_info: dict[str, Any] = {}
         """The data of this session's RUN_STARTED event, and its time as `started`."""
         self.steady_since = 0.0
-        self._backlog: Backlog | None = None
+        self._backlog: UnwrittenEvents | None = None
 
     @property
     def job_id(self) -> str:

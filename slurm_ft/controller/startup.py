@@ -14,7 +14,7 @@ from typing import Any
 
 from slurm_ft import __version__
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.checkpoints.manager import CheckpointManager
+from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
 from slurm_ft.controller.dispatch import Dispatcher
@@ -51,7 +51,7 @@ log = logging.getLogger("slurm_ft.controller")
 
 
 @dataclass
-class Startup:
+class SessionStartup:
     """Initializes the parts of the controller from the event log."""
 
     paths: RunPaths
@@ -69,7 +69,7 @@ class Startup:
     staging: Staging
     training: TrainingTracker
     failures: FailureDetector
-    checkpoints: CheckpointManager
+    checkpoints: CheckpointCoordinator
 
     def __post_init__(self) -> None:
         self._host = ""

@@ -125,14 +125,14 @@ class EndSave:
     """Close a checkpoint request and record its outcome."""
 
     id: str
-    outcome: saves.Outcome
+    outcome: saves.SaveResult
 
 
 @dataclass(frozen=True)
 class RepeatSave:
     """Replace the open checkpoint request with a new one, which all running replicas answer again."""
 
-    save: saves.Save
+    save: saves.PendingSave
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from slurm_ft.core import known_errors, lending, network_faults, repeated_failures, restart_levels, resumes
 from slurm_ft.core.repeated_failures import PastFailure
-from slurm_ft.core.restart_levels import GIVE_UP, Remedy, Situation
+from slurm_ft.core.restart_levels import GIVE_UP, FailureFacts, Remedy
 from slurm_ft.core.root_cause import EVICTED
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE, Replica, RunState, State
@@ -45,7 +45,7 @@ def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tup
     suspect = _suspect(replica, state) if state.spares else Suspect()
     # Waiting may cure a storage or network error, which is better than moving to a spare that was found bad.
     prefers_waiting = outage and failure and failure.cause in known_errors.TRANSIENT and not state.good_spare
-    situation = Situation(
+    situation = FailureFacts(
         replica.restarts,
         in_place=replica.state in (State.BROKEN, State.READY),
         has_spare=bool(state.spares),

@@ -178,7 +178,7 @@ def _reserve_spares(state: RunState, replica: Replica, action: Action) -> RunSta
     return state
 
 
-def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy) -> bool:
+def _save_is_open(now: float, state: RunState, save: saves.PendingSave, policy: Policy) -> bool:
     """Returns whether to keep waiting for a checkpoint request. A stop also waits for other checkpoints in progress."""
     # No time limit is near when the run is given up, so a checkpoint that has begun may take longer.
     may_overrun = state.giving_up and now < save.due + policy.save_timeout
@@ -199,14 +199,14 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     return not (only_joining and saves.outcome(save, True).complete)
 
 
-def _is_still_saving(replica: Replica, state: RunState, save: saves.Save) -> bool:
+def _is_still_saving(replica: Replica, state: RunState, save: saves.PendingSave) -> bool:
     """An exception leaves the phase as it is, also for the next request. After one, only a reported write counts."""
     if any(part.error for part in save.parts_of(replica.id)):
         return False
     return state.is_writing(replica) if replica.id in state.writes.failed else state.is_saving(replica)
 
 
-def _close_save(now: float, state: RunState, save: saves.Save) -> EndSave | RepeatSave:
+def _close_save(now: float, state: RunState, save: saves.PendingSave) -> EndSave | RepeatSave:
     is_for_move = state.moves.current is not None and state.moves.current.id == save.id
     is_needed = state.uses_torchft and not state.training_is_finished and not is_for_move
     may_repeat = now < save.due and save.repeats < saves.MAX_REPEATS

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from slurm_ft.core.event_data import RankFailed, Record
+from slurm_ft.core.event_data import RankFailed, RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
@@ -275,7 +275,7 @@ class DivergenceDetector:
         spec: RunSpec,
         every: float,
         state: Callable[[], RunState],
-        record: Record,
+        record: RecordEvent,
     ) -> None:
         self._rank_log = rank_log
         self._on_divergence = spec.policy.on_divergence

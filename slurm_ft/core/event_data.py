@@ -1,4 +1,6 @@
-"""The data of the failure and checkpoint events, as this release writes it. mypy checks the writers through `Record`.
+"""The data of the failure and checkpoint events, as this release writes it.
+
+mypy checks the writers through `RecordEvent`.
 
 The keys are a stored format: never rename one. Logs of other releases have other keys, so readers do not use these
 types. SAVE_ASKED and SAVED are the agents' reports of the same names, which wire/protocol.py declares.
@@ -59,14 +61,14 @@ class NetworkTested(TypedDict):
     all_fail: NotRequired[bool]  # no pair can communicate
 
 
-class Agent(TypedDict, total=False):
+class AgentData(TypedDict, total=False):
     step: int
     index: int  # the position of its node in the replica
     host: Required[str]
     survivors_armed: bool  # the other nodes can write a just-in-time checkpoint
 
 
-class AgentFailure(Agent, total=False):
+class AgentFailure(AgentData, total=False):
     what: Required[str]
     age: float
     evicted: bool  # this and `node` are those of `launch.base.Ended`
@@ -98,7 +100,7 @@ class SaveRequested(TypedDict):
 
 
 class SaveOutcome(TypedDict, total=False):
-    """See `saves.Outcome`."""
+    """See `saves.SaveResult`."""
 
     complete: Required[bool]
     why: Required[str]
@@ -179,7 +181,7 @@ UndeclaredKind = Literal[
 """All other kinds. With `Kind` in its place, a wrong call for a declared kind would match the overload for these."""
 
 
-class Record(Protocol):
+class RecordEvent(Protocol):
     """`record(kind, replica, **data)` records an event, like `Supervisor.record`."""
 
     @overload
@@ -209,6 +211,6 @@ class Record(Protocol):
     def __call__(self, /, *args: Any, **kwargs: Any) -> None: ...  # tests need it for `typing.get_overloads`
 
 
-def as_record(method: Callable[..., None]) -> Record:
-    """Gives a method the signatures of `Record`, for mypy alone."""
-    return cast(Record, method)
+def as_record(method: Callable[..., None]) -> RecordEvent:
+    """Gives a method the signatures of `RecordEvent`, for mypy alone."""
+    return cast(RecordEvent, method)

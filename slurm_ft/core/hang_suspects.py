@@ -12,7 +12,7 @@ MAX_GROUPS = 3
 MAX_RANGES = 8
 
 
-class Position(NamedTuple):
+class RankPosition(NamedTuple):
     """Where a rank of a hung attempt is.
 
     Attributes:
@@ -28,14 +28,14 @@ class Position(NamedTuple):
     host: str
 
 
-class Finding(NamedTuple):
+class HangFinding(NamedTuple):
     """`suspects` is empty if no rank stands out."""
 
     suspects: list[int]
     what: str
 
 
-def locate(positions: Sequence[Position]) -> Finding | None:
+def locate(positions: Sequence[RankPosition]) -> HangFinding | None:
     """Compares the positions of all ranks of a replica. Returns None if they say nothing."""
     steps = {position.step for position in positions} - {None}
     has_laggards = len(steps) > 1
@@ -48,10 +48,10 @@ def locate(positions: Sequence[Position]) -> Finding | None:
         for group in (suspects, others)
         if group
     ]
-    return Finding(sorted(position.rank for position in suspects), ", while ".join(descriptions))
+    return HangFinding(sorted(position.rank for position in suspects), ", while ".join(descriptions))
 
 
-def _suspects(positions: Sequence[Position], has_laggards: bool) -> set[Position]:
+def _suspects(positions: Sequence[RankPosition], has_laggards: bool) -> set[RankPosition]:
     """Each clue narrows the suspects down, unless it would leave none. A wrong suspect may cost a spare node."""
     highest = max(position.step or 0 for position in positions)
     largest = _groups(positions, by_step=False)[0]
@@ -67,15 +67,15 @@ def _suspects(positions: Sequence[Position], has_laggards: bool) -> set[Position
     return suspects if len(suspects) < len(positions) else set()
 
 
-def _groups(positions: Iterable[Position], by_step: bool) -> list[list[Position]]:
+def _groups(positions: Iterable[RankPosition], by_step: bool) -> list[list[RankPosition]]:
     """Returns the ranks that are in the same place, the most numerous first."""
-    groups: dict[tuple[int | None, str], list[Position]] = {}
+    groups: dict[tuple[int | None, str], list[RankPosition]] = {}
     for position in sorted(positions, key=lambda position: position.rank):
         groups.setdefault((position.step if by_step else None, position.code), []).append(position)
     return sorted(groups.values(), key=len, reverse=True)
 
 
-def _describe(positions: Iterable[Position], with_steps: bool, total: int, with_hosts: bool) -> str:
+def _describe(positions: Iterable[RankPosition], with_steps: bool, total: int, with_hosts: bool) -> str:
     groups = _groups(positions, with_steps)
     parts = []
     for group in groups[:MAX_GROUPS]:
@@ -89,7 +89,7 @@ def _describe(positions: Iterable[Position], with_steps: bool, total: int, with_
     return ", and ".join(parts)
 
 
-def _subject(group: Sequence[Position], total: int, with_hosts: bool) -> str:
+def _subject(group: Sequence[RankPosition], total: int, with_hosts: bool) -> str:
     hosts = sorted({position.host for position in group})
     where = f" on {','.join(hosts)}" if with_hosts and len(hosts) <= MAX_GROUPS else ""
     if len(group) == 1:

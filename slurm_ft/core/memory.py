@@ -37,7 +37,7 @@ class MemoryEstimate:
 
 
 @dataclass(frozen=True)
-class Workload:
+class MemoryWorkload:
     """The options that determine a replica's memory. The model is sharded over `nodes` nodes with `gpus` GPUs each."""
 
     parameters: float

@@ -32,15 +32,15 @@ PUBLISH_TIMEOUT = 120.0
 """Seconds for which paused ranks wait until their checkpoint is listed in `saved.json`."""
 
 
-class Obstacle(NamedTuple):
+class MoveObstacle(NamedTuple):
     """Why a replica cannot move, and what the user can do about it."""
 
     error: str
     hint: str = "see `slurm-ft status`"
 
 
-ENDING = Obstacle("the training is ending")
-CANNOT_SAVE = Obstacle(
+ENDING = MoveObstacle("the training is ending")
+CANNOT_SAVE = MoveObstacle(
     "the program cannot save its state on request",
     "use slurm_ft.train.on_save (see `slurm-ft docs restarts moving-off-a-node`), "
     "or add --force to restart from the last checkpoint",
@@ -82,7 +82,7 @@ class EndMove:
 
     hosts: tuple[str, ...]
     move: Move | None = None
-    obstacle: Obstacle | None = None
+    obstacle: MoveObstacle | None = None
     retry: bool = False
     failed: bool = False
 
@@ -121,13 +121,13 @@ def _free_spares(state: RunState) -> list[str]:
     return [host for host in state.spares if host not in unfit][needed:]
 
 
-def lack_of_spares(state: RunState, hosts: Collection[str]) -> Obstacle | None:
+def lack_of_spares(state: RunState, hosts: Collection[str]) -> MoveObstacle | None:
     free = len(_free_spares(state))
     if free >= len(hosts):
         return None
     if free:
-        return Obstacle(f"{len(hosts)} spare nodes are needed, and the run has {free}", "name fewer nodes")
-    return Obstacle(
+        return MoveObstacle(f"{len(hosts)} spare nodes are needed, and the run has {free}", "name fewer nodes")
+    return MoveObstacle(
         "the run has no usable spare node",
         "`slurm-ft stop` it, and submit it again with the same --run-dir, with --spares or without that node",
     )
@@ -181,7 +181,7 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
         choice = ENDING if is_too_late else _plan(now, replica, own, state)
         if isinstance(choice, StartMove):
             return choice, {}
-        if isinstance(choice, Obstacle):
+        if isinstance(choice, MoveObstacle):
             if refused := tuple(host for host in own if host in requested):
                 return EndMove(refused, obstacle=choice), {}
             choice = f"training continues there: {choice.error}"
@@ -193,12 +193,12 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
     return None, {number: why for number, why in reasons.items() if number in state.running}
 
 
-def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | Obstacle | str:
+def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | MoveObstacle | str:
     """Returns a move off these nodes, the reason why there can be none, or what it waits for."""
     moves = state.moves
     due = [host for host in hosts if host not in moves.failed or now >= moves.failed[host].retry_at]
     if not due:
-        return Obstacle(moves.failed[next(iter(hosts))].error)
+        return MoveObstacle(moves.failed[next(iter(hosts))].error)
     if moves.current:
         return f"its move waits for that of replica {moves.current.replica}"
     if replica.state not in RANKS_RUN | {State.PARKED} or replica.unreachable:
@@ -214,7 +214,7 @@ def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunStat
     return StartMove(replica.id, {host: hosts[host] for host in vacated}, method)
 
 
-def _choose_method(now: float, replica: Replica, due: list[str], state: RunState) -> Method | Obstacle | str:
+def _choose_method(now: float, replica: Replica, due: list[str], state: RunState) -> Method | MoveObstacle | str:
     """Returns how to keep the training state during a move off the nodes `due`, or else like `_plan`."""
     moves = state.moves
     probed_attempt, supported = moves.methods.get(replica.id, (-1, ()))
@@ -278,29 +278,31 @@ def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bo
         return _retry_once(end, state, f"replica {replica.id} failed during the move")
     if move.error:
         forced = any(map(state.moves.requested.get, move.hosts))
-        return replace(end, obstacle=Obstacle(move.error, TRY_AGAIN), retry=forced, failed=True)
+        return replace(end, obstacle=MoveObstacle(move.error, TRY_AGAIN), retry=forced, failed=True)
     if obstacle := lack_of_spares(state, move.hosts):
         return replace(end, obstacle=obstacle, retry=True)
     if unwanted(state, policy).keys().isdisjoint(move.hosts):
-        return replace(end, obstacle=Obstacle("it is no longer necessary"))
+        return replace(end, obstacle=MoveObstacle("it is no longer necessary"))
     stop = StopRanks(replica.id, "; ".join(move.hosts.values()))
     if move.method is Method.PEERS:
         return _leave_peers(now, move, state, stop, end)
     if move.paused_at is not None or move.method in (Method.JIT, Method.RESTART):
         return stop
     if move.saved_at is not None and now - move.saved_at > PUBLISH_TIMEOUT:
-        return replace(end, obstacle=Obstacle("saved.json cannot be written", TRY_AGAIN), failed=True)
+        return replace(end, obstacle=MoveObstacle("saved.json cannot be written", TRY_AGAIN), failed=True)
     if move.method is Method.SNAPSHOT and now - move.began > policy.save_timeout:
-        return replace(end, obstacle=Obstacle("the ranks took no snapshot in time", TRY_AGAIN), failed=True)
+        return replace(end, obstacle=MoveObstacle("the ranks took no snapshot in time", TRY_AGAIN), failed=True)
     if move.method is Method.CHECKPOINT and move.saved_at is None and state.save is None:
-        return replace(end, obstacle=Obstacle("the controller restarted before it requested a checkpoint"), retry=True)
+        return replace(
+            end, obstacle=MoveObstacle("the controller restarted before it requested a checkpoint"), retry=True
+        )
     return None
 
 
 def _retry_once(end: EndMove, state: RunState, error: str) -> EndMove:
     """The move itself may be the cause, as with a checkpoint that runs out of memory."""
     first = state.moves.failed.keys().isdisjoint(end.hosts)
-    return replace(end, obstacle=Obstacle(error, TRY_AGAIN), retry=first, failed=True)
+    return replace(end, obstacle=MoveObstacle(error, TRY_AGAIN), retry=first, failed=True)
 
 
 def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: EndMove) -> Action | None:
@@ -308,7 +310,7 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
     replica = state.replicas[move.replica]
     donors = _donors(replica, state)
     if not donors or _peer_is_recovering(replica, state):
-        return replace(end, obstacle=Obstacle("another replica has failed"), retry=True)
+        return replace(end, obstacle=MoveObstacle("another replica has failed"), retry=True)
     if move.paused_at is None or state.is_writing(replica):
         return None
     committed = [peer.committed is not None and peer.committed >= (move.step or 0) for peer in donors]
@@ -330,15 +332,15 @@ def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action |
         free = [host for host in _free_spares(state) if host not in move.hosts]
         return SwapNode(replica.id, remaining[0], free[0]) if remaining and free else None
     if replica.state in (State.FAILED, State.PARKED, State.STOPPED):
-        return replace(end, obstacle=ENDING if replica.state is State.STOPPED else Obstacle(replica.why))
+        return replace(end, obstacle=ENDING if replica.state is State.STOPPED else MoveObstacle(replica.why))
     has_nothing_to_restore = replica.state is State.RUNNING and move.method is Method.RESTART
     has_arrived = has_nothing_to_restore or _trains(now, replica, state) or replica.state is State.DONE
     if not has_arrived:
         return None
     if remaining:
         error = f"a spare node failed or was needed for a recovery, so the ranks restarted on {', '.join(remaining)}"
-        return replace(end, obstacle=Obstacle(error), failed=True)
+        return replace(end, obstacle=MoveObstacle(error), failed=True)
     if move.error:
         error = f"the ranks have moved, but their just-in-time checkpoint failed: {move.error}"
-        return replace(end, obstacle=Obstacle(error, "`slurm-ft logs` shows the step from which they resumed"))
+        return replace(end, obstacle=MoveObstacle(error, "`slurm-ft logs` shows the step from which they resumed"))
     return end

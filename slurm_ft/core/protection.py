@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from slurm_ft.core.save_interval import Interval, parse_interval
+from slurm_ft.core.save_interval import SaveInterval, parse_interval
 
 
 @dataclass(frozen=True, order=True)
-class Description:
+class StateDescription:
     """What a rank says of one training state. Most fields are those of `train.protection.Protection`.
 
     Attributes:
@@ -50,11 +50,11 @@ class Description:
     settled: bool = False
 
     @staticmethod
-    def from_json(value: Mapping[str, Any]) -> Description:
+    def from_json(value: Mapping[str, Any]) -> StateDescription:
         """Skips fields with an unknown name or type, which a rank of another release may send."""
-        defaults = vars(Description())
+        defaults = vars(StateDescription())
         known = {name: value[name] for name, default in defaults.items() if type(value.get(name)) is type(default)}
-        return Description(**known)
+        return StateDescription(**known)
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Setup:
         jit_dir: The value of `--jit-dir`.
         is_submitit: Whether the program is a function of submitit or Hydra, which has no presets.
         temporary_folder: Where the program writes its checkpoints, if that is deleted with a pod.
-        may_be_temporary: Its `Description.folder` is such a place, and no checkpoint has reached a volume yet.
+        may_be_temporary: Its `StateDescription.folder` is such a place, and no checkpoint has reached a volume yet.
         is_jit_temporary: `jit_dir` is such a place.
         is_titan: Whether the program is `titan`, which declares its whole state itself.
     """
@@ -98,7 +98,7 @@ class Setup:
     is_titan: bool = False
 
 
-class Loss(IntEnum):
+class LostWork(IntEnum):
     """What a failure undoes, from least to most. The names are stored in events, and must not change."""
 
     NOTHING = 0
@@ -112,15 +112,17 @@ class Loss(IntEnum):
 class Cost(NamedTuple):
     """`store` is where the state survives such a failure, if anywhere."""
 
-    loss: Loss
+    loss: LostWork
     text: str
     store: str = ""
 
 
 UNDECLARED = "Undeclared state, such as a plain variable, starts again."
-UNVERIFIED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified: none has matched the pattern yet)")
-UNLOCATED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified: none has reached a volume yet)")
-TEMPORARY = Cost(Loss.EVERYTHING, "everything that is in its pods")
+UNVERIFIED = Cost(
+    LostWork.UNKNOWN, "the steps since the last checkpoint (unverified: none has matched the pattern yet)"
+)
+UNLOCATED = Cost(LostWork.UNKNOWN, "the steps since the last checkpoint (unverified: none has reached a volume yet)")
+TEMPORARY = Cost(LostWork.EVERYTHING, "everything that is in its pods")
 
 
 @dataclass(frozen=True)
@@ -147,7 +149,7 @@ class Statement:
     @property
     def protected(self) -> bool:
         """Whether the restart after a failed rank is known to resume the training, and its checkpoints last."""
-        return self.rank.loss <= Loss.SINCE_CHECKPOINT and self.job not in (UNLOCATED, TEMPORARY)
+        return self.rank.loss <= LostWork.SINCE_CHECKPOINT and self.job not in (UNLOCATED, TEMPORARY)
 
     @property
     def is_unverified(self) -> bool:
@@ -202,7 +204,7 @@ def lines_of(data: Mapping[str, Any]) -> list[str]:
     return [str(line) for line in lines] if isinstance(lines, list) else []
 
 
-def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
+def assess(descriptions: Collection[StateDescription], setup: Setup) -> Statement:
     """Returns the statement for the weakest of the ranks' states. `descriptions` must not be empty."""
     # A script may leave its checkpoints to one rank.
     resumes = any(each.resumes for each in descriptions)
@@ -218,7 +220,7 @@ def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
     return max(statements, key=lambda each: (each.rank.loss, each.node.loss, each.job.loss, len(each.advice)))
 
 
-def _assess(state: Description, setup: Setup) -> Statement:
+def _assess(state: StateDescription, setup: Setup) -> Statement:
     if state.skips_restore and (state.jit or state.live or state.snapshots):
         reason = "the script does not restore its kept state"
         remedy = "call restore() on the result of keep(), at every start"
@@ -230,25 +232,25 @@ def _assess(state: Description, setup: Setup) -> Statement:
     after_rank = [job]
     after_node = [job]
     if state.jit:
-        jit = Cost(Loss.NOTHING, "no update", f"just-in-time checkpoints in {setup.jit_dir or 'the run folder'}")
+        jit = Cost(LostWork.NOTHING, "no update", f"just-in-time checkpoints in {setup.jit_dir or 'the run folder'}")
         if setup.ranks > 1:  # it takes a survivor to write one
             after_rank.append(jit)
         if setup.nodes > 1:
             after_node.append(jit)
     if state.live:
-        after_rank.append(Cost(Loss.NOTHING, "no update", "the node's memory"))
+        after_rank.append(Cost(LostWork.NOTHING, "no update", "the node's memory"))
     if state.snapshots:
         store = (
             "snapshots in the memory of two nodes" if _has_copies(state, setup) else "snapshots in the node's memory"
         )
-        snapshot = Cost(Loss.SINCE_SNAPSHOT, _snapshot_cost(state), store)
+        snapshot = Cost(LostWork.SINCE_SNAPSHOT, _snapshot_cost(state), store)
         after_rank.append(snapshot)
         if _has_copies(state, setup):
             after_node.append(snapshot)
     if _has_peers(state, setup):
-        peers = Cost(Loss.NOTHING, "no update", "the other replicas")
+        peers = Cost(LostWork.NOTHING, "no update", "the other replicas")
         if state.local_steps:
-            peers = peers._replace(loss=Loss.SINCE_SYNC, text="its replica's steps since the last sync step")
+            peers = peers._replace(loss=LostWork.SINCE_SYNC, text="its replica's steps since the last sync step")
         after_rank.append(peers)
         after_node.append(peers)
     rank = min(after_rank)
@@ -268,13 +270,13 @@ def _assess(state: Description, setup: Setup) -> Statement:
     )
 
 
-def _count_models(state: Description, setup: Setup) -> int | None:
+def _count_models(state: StateDescription, setup: Setup) -> int | None:
     if state.world < setup.ranks:  # something other than torch may still connect them
         return None
     return 1 if state.peers or state.world > setup.ranks else setup.replicas
 
 
-def _snapshot_cost(state: Description) -> str:
+def _snapshot_cost(state: StateDescription) -> str:
     if state.snapshot_steps == 1:
         return "at most one update"
     interval = f"{state.snapshot_steps} steps" if state.snapshot_steps else _duration(state.snapshot_seconds)
@@ -286,36 +288,36 @@ def _duration(seconds: int) -> str:
     return f"{seconds} s" if seconds < 120 else f"{math.ceil(seconds / 60)} min"
 
 
-def _has_copies(state: Description, setup: Setup) -> bool:
+def _has_copies(state: StateDescription, setup: Setup) -> bool:
     return setup.copies > 1 and not state.one_copy
 
 
-def _has_peers(state: Description, setup: Setup) -> bool:
+def _has_peers(state: StateDescription, setup: Setup) -> bool:
     return state.peers and setup.replicas - setup.absent > 1
 
 
-def _checkpoint_cost(state: Description, setup: Setup) -> Cost:
+def _checkpoint_cost(state: StateDescription, setup: Setup) -> Cost:
     if setup.temporary_folder:
         return TEMPORARY
     if state.mismatch or not state.resumes:
-        return Cost(Loss.UNKNOWN, "everything that the script does not save and load itself")
+        return Cost(LostWork.UNKNOWN, "everything that the script does not save and load itself")
     if state.unverified:
         return UNVERIFIED
-    requested = (parse_interval(setup.save_every) if setup.takes_requests else None) or Interval()
+    requested = (parse_interval(setup.save_every) if setup.takes_requests else None) or SaveInterval()
     intervals = [f"{requested.steps} steps" if requested.steps else setup.save_every] if any(requested) else []
     # A script that looks for its last checkpoint and takes no requests has a schedule of its own.
     if not intervals and not state.own_checkpoints and setup.takes_requests:
-        return Cost(Loss.EVERYTHING, "everything")
+        return Cost(LostWork.EVERYTHING, "everything")
     if setup.may_be_temporary:
         return UNLOCATED
     intervals += [state.own_interval] if state.own_interval else []
     every = f" (every {' and every '.join(dict.fromkeys(intervals))})" if intervals else ""
-    return Cost(Loss.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
+    return Cost(LostWork.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
 
 
-def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
+def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
     """Explains why a failed rank or node costs updates."""
-    if node.loss is Loss.NOTHING:
+    if node.loss is LostWork.NOTHING:
         return ""
     in_memory = state.live or state.snapshots
     if state.reason:
@@ -349,24 +351,24 @@ def describe_temporary(folder: str) -> str:
     return f"{folder} is on no persistent volume, so checkpoints and models there are deleted with their pod ({remedy})"
 
 
-def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:
+def _checkpoint_advice(state: StateDescription, setup: Setup, job: Cost) -> str:
     if job == TEMPORARY:
         return describe_temporary(setup.temporary_folder)
     if job in (UNVERIFIED, UNLOCATED):
         return ""
-    if job.loss is Loss.UNKNOWN and setup.is_submitit:
+    if job.loss is LostWork.UNKNOWN and setup.is_submitit:
         remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs jobs submitit`"
         return f"slurm-ft cannot tell whether the function resumes ({remedy})"
-    if job.loss is Loss.UNKNOWN and state.pattern:
+    if job.loss is LostWork.UNKNOWN and state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"
         return f"the script saves checkpoints (pass {options}: see `slurm-ft docs presets`)"
-    if job.loss is Loss.UNKNOWN:
+    if job.loss is LostWork.UNKNOWN:
         remedy = "use slurm_ft.train.on_save and last_save, with --save-every, or see `slurm-ft docs presets`"
         return f"slurm-ft knows of no checkpoints ({remedy})"
-    return "no periodic checkpoints are written (pass --save-every)" if job.loss is Loss.EVERYTHING else ""
+    return "no periodic checkpoints are written (pass --save-every)" if job.loss is LostWork.EVERYTHING else ""
 
 
-def _spare_advice(state: Description, setup: Setup) -> str:
+def _spare_advice(state: StateDescription, setup: Setup) -> str:
     remaining = setup.replicas - setup.absent - 1
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
     if setup.spares or trains_on:

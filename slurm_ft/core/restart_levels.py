@@ -23,7 +23,7 @@ Restarts = Sequence[tuple[float, str]]
 
 
 @dataclass(frozen=True)
-class Situation:
+class FailureFacts:
     """What is known about a failure."""
 
     restarts: Restarts
@@ -60,7 +60,7 @@ class Remedy:
     trial: bool = False
 
 
-def choose(now: float, situation: Situation, policy: Policy) -> Remedy:
+def choose(now: float, situation: FailureFacts, policy: Policy) -> Remedy:
     if situation.has_spare and situation.bad_node:
         return Remedy(SPARE)
     may_try = situation.has_spare and situation.one_node

@@ -43,7 +43,7 @@ STOP = "stop"
 
 
 @dataclass(frozen=True)
-class Save:
+class PendingSave:
     """An open checkpoint request, which times out at `due`.
 
     `attempts` maps the replicas that received it to their attempts. `replicas` also includes restarting replicas, which
@@ -84,7 +84,7 @@ class Save:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class SaveResult:
     """The result of a checkpoint request. `step` and `path` are set if it is complete. For independent replicas,
     `parts` maps each replica to its (step, path)."""
 
@@ -107,14 +107,14 @@ class Outcome:
         return data
 
 
-def requested(event: Event) -> Save:
+def requested(event: Event) -> PendingSave:
     """Returns the request that a SAVE_REQUESTED event opens."""
     data = event.data
     attempts = {int(replica): int(attempt) for replica, attempt in data.get("attempts", {}).items()}
     hosts = frozenset((int(r), index) for r, count in data.get("hosts", {}).items() for index in range(int(count)))
     due = event.t + float(data.get("within", 0.0))
     replicas = frozenset(map(int, data.get("replicas", attempts)))
-    return Save(
+    return PendingSave(
         id=str(data.get("id", "")),
         due=due,
         why=str(data.get("why", "")),
@@ -126,7 +126,7 @@ def requested(event: Event) -> Save:
     )
 
 
-def observe(save: Save, event: Event) -> Save:
+def observe(save: PendingSave, event: Event) -> PendingSave:
     """Applies a response from an agent or a rank, or an extension. Ignores those of other requests."""
     data = event.data
     replica = event.replica
@@ -154,7 +154,7 @@ def observe(save: Save, event: Event) -> Save:
     return replace(save, ranks=save.ranks - {responder}, answers=answers, answered_at=event.t)
 
 
-def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool) -> frozenset[Responder]:
+def waits_for(save: PendingSave, running: Mapping[int, int], now: float, stopping: bool) -> frozenset[Responder]:
     """Returns the agents and ranks to keep waiting for; none after the timeout. `running` maps the running replicas to
     their attempts; other replicas are not waited for."""
     if now >= save.due:
@@ -167,7 +167,7 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
     )
 
 
-def has_lost_writer(save: Save, holders: Collection[int]) -> bool:
+def has_lost_writer(save: PendingSave, holders: Collection[int]) -> bool:
     """Returns whether nobody has written the checkpoint, although one of these torchft replicas could.
 
     It may have left that to a peer that has died, whose write has failed, or that was too early in its startup to get
@@ -182,14 +182,14 @@ def has_lost_writer(save: Save, holders: Collection[int]) -> bool:
     return is_handled and not all(map(save.awaits, holders))
 
 
-def _completions(save: Save) -> dict[int, Completion]:
+def _completions(save: PendingSave) -> dict[int, Completion]:
     return {r: judge(save.parts_of(r), all_reported=not save.awaits(r)) for r in save.attempts}
 
 
-def outcome(save: Save, collective: bool) -> Outcome:
+def outcome(save: PendingSave, collective: bool) -> SaveResult:
     """Returns the result of a request once all responses are in or it has timed out."""
     if not save.attempts:
-        return Outcome(False, "no replica was running")
+        return SaveResult(False, "no replica was running")
     if not save.answers:
         return _unanswered(save)
     completions = _completions(save)
@@ -197,27 +197,29 @@ def outcome(save: Save, collective: bool) -> Outcome:
     by_whom = f"written by replica{'s' if len(written) > 1 else ''} {', '.join(map(str, written))}"
     if collective and written:
         step, path = max(written.values(), key=lambda checkpoint: checkpoint[0])
-        return Outcome(True, by_whom, step, path)
+        return SaveResult(True, by_whom, step, path)
     if not collective and written.keys() >= save.replicas:
         step, path = min(written.values())
-        return Outcome(True, by_whom, step, path, parts=written if len(written) > 1 else {})
-    return Outcome(False, _why_incomplete(save, completions, collective))
+        return SaveResult(True, by_whom, step, path, parts=written if len(written) > 1 else {})
+    return SaveResult(False, _why_incomplete(save, completions, collective))
 
 
-def _unanswered(save: Save) -> Outcome:
+def _unanswered(save: PendingSave) -> SaveResult:
     if save.signalled:
-        return Outcome(False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True)
+        return SaveResult(
+            False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
+        )
     if save.ranks or save.hosts:
-        return Outcome(False, "no rank responded before the timeout")
-    return Outcome(False, save.snapshot_error or NOT_HANDLED)
+        return SaveResult(False, "no rank responded before the timeout")
+    return SaveResult(False, save.snapshot_error or NOT_HANDLED)
 
 
-def _step_and_path(save: Save, replica: int) -> tuple[int, str]:
+def _step_and_path(save: PendingSave, replica: int) -> tuple[int, str]:
     parts = save.parts_of(replica)
     return parts[0].step, next((part.path for part in parts if part.path), "")
 
 
-def _why_incomplete(save: Save, completions: Mapping[int, Completion], collective: bool) -> str:
+def _why_incomplete(save: PendingSave, completions: Mapping[int, Completion], collective: bool) -> str:
     for (replica, rank), part in save.answers:
         if part.error:
             return f"rank {rank} of replica {replica}: {part.error}"

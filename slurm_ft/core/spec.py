@@ -525,7 +525,7 @@ class RunSpec:
             SpecError: Some fields are invalid. The error lists all of them.
         """
         minimum = self.policy.min_replicas
-        every = save_interval.parse_interval(self.policy.save_every) or save_interval.Interval()
+        every = save_interval.parse_interval(self.policy.save_every) or save_interval.SaveInterval()
         cannot_ask = every.steps or (every.seconds and not self.replica.periodic_signal)
         problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
             (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",

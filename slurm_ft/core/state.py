@@ -465,7 +465,7 @@ class RunState:
     spares: tuple[str, ...] = ()
     lost: Mapping[str, LostHost] = field(default_factory=dict)
     unhealthy: Mapping[str, str] = field(default_factory=dict)
-    save: saves.Save | None = None
+    save: saves.PendingSave | None = None
     left: frozenset[int] = frozenset()
     failures: tuple[repeated_failures.PastFailure, ...] = ()
     interrupted_write: tuple[int, int] | None = None

@@ -45,7 +45,7 @@ CACHE_ABOVE = 16
 K = TypeVar("K", bound=Hashable)
 
 
-class Sample(NamedTuple):
+class PaceSample(NamedTuple):
     """The share of time that a node reported at `t`, and the median of its peers at that time."""
 
     t: float
@@ -72,7 +72,7 @@ class SampleWindow(Generic[K]):
     def __init__(self, span: float) -> None:
         self._span = span
         self._newest: dict[K, tuple[float, float]] = {}  # (time, share)
-        self._samples: dict[K, deque[Sample]] = {}
+        self._samples: dict[K, deque[PaceSample]] = {}
         self._cached_median = 0.0
         self._cached_at = float("-inf")
 
@@ -86,7 +86,7 @@ class SampleWindow(Generic[K]):
         if peers is None:
             return
         samples = self._samples.setdefault(key, deque())
-        samples.append(Sample(t, share, peers))
+        samples.append(PaceSample(t, share, peers))
         # One sample from before the window stays, which shows `judge` that the window is covered.
         while len(samples) > MIN_SAMPLES and samples[1].t <= t - self._span:
             samples.popleft()
@@ -109,7 +109,7 @@ class SampleWindow(Generic[K]):
     def judge(self, keys: Iterable[K], now: float) -> Iterator[tuple[K, Slowdown | None]]:
         """Yields (key, Slowdown) for stragglers and (key, None) for normal keys. Skips inconclusive keys."""
         for key in keys:
-            samples = self._samples.get(key) or deque[Sample]()
+            samples = self._samples.get(key) or deque[PaceSample]()
             if len(samples) < MIN_SAMPLES or samples[0].t > now - self._span:
                 continue
             slow = [sample for sample in samples if sample.slow]
@@ -161,7 +161,7 @@ class Links:
         return min(shares.values(), default=None)
 
 
-class Finding(NamedTuple):
+class StragglerFinding(NamedTuple):
     """The result for a node, or for a replica whose nodes cannot be told apart. `slowdown` is None at normal speed."""
 
     name: str
@@ -202,11 +202,11 @@ class Utilization:
         if (best := self._links.best(host, now)) is not None:
             self._network.add(host, now, best)
 
-    def find(self, training: Sequence[Replica], now: float) -> Iterator[Finding]:
+    def find(self, training: Sequence[Replica], now: float) -> Iterator[StragglerFinding]:
         """Yields the conclusive results for the nodes of these replicas."""
         replica_of = {host: replica.id for replica in training for host in replica.hosts}
         for host, slowdown in self._network.judge(replica_of, now):
-            yield Finding(host, replica_of[host], NETWORK, slowdown)
+            yield StragglerFinding(host, replica_of[host], NETWORK, slowdown)
         located = set[int]()
         for replica in training:
             for finding in self._within(replica, now):
@@ -216,14 +216,14 @@ class Utilization:
         hosts = {replica.id: replica.hosts for replica in training}
         for number, slowdown in self._work.judge(hosts, now):
             if number not in located:  # otherwise the exact node was reported above
-                yield Finding(one_of(hosts[number]), number, WORK, slowdown)
+                yield StragglerFinding(one_of(hosts[number]), number, WORK, slowdown)
 
-    def _within(self, replica: Replica, now: float) -> Iterator[Finding]:
+    def _within(self, replica: Replica, now: float) -> Iterator[StragglerFinding]:
         """Compares the nodes of one replica, which wait for each other in every training step."""
         if (window := self._runs.get(replica.id)) is not None:
             for index, slowdown in window.judge(range(len(replica.hosts)), now):
                 waits = window.median_share(index) < BUSY_SHARE
-                yield Finding(replica.hosts[index], replica.id, WORK, None if waits else slowdown)
+                yield StragglerFinding(replica.hosts[index], replica.id, WORK, None if waits else slowdown)
 
 
 def parse_links(report: Mapping[str, Any]) -> dict[tuple[str, str], float]:
@@ -244,7 +244,7 @@ def one_of(hosts: Sequence[str]) -> str:
     return names[0] if len(names) == 1 else f"one of {', '.join(names)}"
 
 
-def describe(finding: Finding, slowdown: Slowdown) -> str:
+def describe(finding: StragglerFinding, slowdown: Slowdown) -> str:
     """Returns a message with the straggler's name, its slowdown and the cost to the other nodes."""
     times = f"{slowdown.times:.1f}" if slowdown.times < 10 else f"{slowdown.times:.0f}"
     return (
@@ -252,9 +252,9 @@ def describe(finding: Finding, slowdown: Slowdown) -> str:
     )
 
 
-def to_events(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Kind, int, dict[str, Any]]]:
+def to_events(findings: Iterable[StragglerFinding], state: RunState) -> Iterator[tuple[Kind, int, dict[str, Any]]]:
     """Yields (kind, replica, data) for each node that has become a straggler or has caught up."""
-    worst: dict[str, Finding] = {}
+    worst: dict[str, StragglerFinding] = {}
     for finding in findings:
         known = worst.get(finding.name)
         if known is None or _cost(finding) > _cost(known):
@@ -272,7 +272,7 @@ def to_events(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Ki
             yield Kind.HOST_SLOW, replica, {"host": name, **details, "what": describe(worst[name], slowdown)}
 
 
-def _cost(finding: Finding) -> float:
+def _cost(finding: StragglerFinding) -> float:
     return finding.slowdown.cost if finding.slowdown else 0.0
 
 

@@ -10,7 +10,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.util.units import parse_duration
 
 
-class Feature(Enum):
+class RunFeature(Enum):
     """Something that only some runs have."""
 
     TORCHFT = auto()
@@ -25,7 +25,7 @@ class Feature(Enum):
     ON_EVENT = auto()
 
 
-class Setting(NamedTuple):
+class TimeoutSetting(NamedTuple):
     """One timeout.
 
     Attributes:
@@ -43,7 +43,7 @@ class Setting(NamedTuple):
     meaning: str
     adapts: str = ""
     zero: str = ""
-    needs: Feature | None = None
+    needs: RunFeature | None = None
     source: str = ""
     if_too_short: str = ""
     json_name: str = ""
@@ -53,52 +53,52 @@ AUTOMATIC = "automatic"
 OFF = "off"
 
 SETTINGS = {
-    "heartbeat": Setting(
+    "heartbeat": TimeoutSetting(
         "lighthouse.heartbeat_timeout_ms",
         "time without a heartbeat before quorums drop a replica",
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
     ),
-    "join": Setting(
+    "join": TimeoutSetting(
         "lighthouse.join_timeout_ms",
         "how long a quorum waits for a late replica",
         "grows to about 3 sync intervals",
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
         if_too_short="a quorum cannot tell a late replica from a dead one",
     ),
-    "connect": Setting(
+    "connect": TimeoutSetting(
         "connect_timeout",
         "time for a rank to connect to a torchft server",
         zero=AUTOMATIC,
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
         if_too_short="a connection times out while the peer is still joining",
     ),
-    "collective": Setting(
+    "collective": TimeoutSetting(
         "collective_timeout",
         "time without progress before a collective between replicas fails; if set, it replaces the program's value",
         "at least 3 step times; doubles when it expires; 10 times as long until each member's first commit",
         AUTOMATIC,
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
         source="the process group's timeout",
         if_too_short="a collective times out while it is still connecting to its peers",
         json_name="process group",
     ),
-    "transfer": Setting(
+    "transfer": TimeoutSetting(
         "transfer_timeout",
         "time without data before a state transfer or a keeper's copy fails",
         "no total limit",
-        needs=Feature.TRANSFERS,
+        needs=RunFeature.TRANSFERS,
     ),
-    "manager": Setting(
+    "manager": TimeoutSetting(
         "manager_timeout",
         "the default `timeout` of torchft's Manager",
         "1.5 times `collective`",
         AUTOMATIC,
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
         source="timeout",
         if_too_short="a healthy rank times out while another rank of its replica is still in a collective",
         json_name="vote",
     ),
-    "hang": Setting(
+    "hang": TimeoutSetting(
         "hang_after",
         "time without progress before a replica counts as hung",
         "at least 20 step times; 10 times as long in a first step, a checkpoint or an evaluation",
@@ -106,93 +106,97 @@ SETTINGS = {
         source="--hang-after",
         if_too_short="a replica is restarted for a failure that torchft would have recovered from",
     ),
-    "quorum": Setting(
+    "quorum": TimeoutSetting(
         "quorum_timeout",
         "how long a rank waits for a quorum before it exits",
         "at least 4 sync intervals; the default includes `outage` if `--min-replicas` is above 1",
         AUTOMATIC,
-        needs=Feature.TORCHFT,
+        needs=RunFeature.TORCHFT,
         if_too_short="a healthy rank times out while it waits for a hung or restarting peer",
     ),
-    "startup": Setting(
+    "startup": TimeoutSetting(
         "startup_timeout",
         "time in which no rank computes, reads or writes before a restart that has not trained yet counts as hung",
         "by default at least 3 times the longest successful startup; if set, it also applies to the first attempt",
         AUTOMATIC,
     ),
-    "slow": Setting(
-        "slow_after", "how long a node must be slower than the others to be reported", zero=OFF, needs=Feature.NODES
+    "slow": TimeoutSetting(
+        "slow_after", "how long a node must be slower than the others to be reported", zero=OFF, needs=RunFeature.NODES
     ),
-    "drain": Setting(
-        "drain_interval", "time between two checks for nodes that Slurm drains", zero=OFF, needs=Feature.SLURM
+    "drain": TimeoutSetting(
+        "drain_interval", "time between two checks for nodes that Slurm drains", zero=OFF, needs=RunFeature.SLURM
     ),
-    "save-within": Setting(
+    "save-within": TimeoutSetting(
         "save_within",
         "time for ranks to save a checkpoint before the run stops",
         "extended while they make progress, unless you set it",
     ),
-    "save": Setting(
+    "save": TimeoutSetting(
         "save_timeout",
         "time for ranks that make progress to start a requested checkpoint, and to write it",
         "a write gets at least 3 times as long as recent ones",
     ),
-    "jit": Setting(
+    "jit": TimeoutSetting(
         "jit_timeout",
         "time without progress before ranks that write a just-in-time checkpoint are stopped",
         "no total limit; 5 s for a rank that does not respond at all",
     ),
-    "stop": Setting("stop_grace", "time between SIGTERM and SIGKILL when the run stops"),
-    "kill": Setting("kill_grace", "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica"),
-    "finish": Setting(
+    "stop": TimeoutSetting("stop_grace", "time between SIGTERM and SIGKILL when the run stops"),
+    "kill": TimeoutSetting(
+        "kill_grace", "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica"
+    ),
+    "finish": TimeoutSetting(
         "finish_grace",
         "time for a replica that has never committed to exit after a peer has finished",
         "does not apply while it writes a checkpoint",
-        needs=Feature.PEERS,
+        needs=RunFeature.PEERS,
     ),
-    "launch": Setting(
+    "launch": TimeoutSetting(
         "launch_timeout",
         "time for the agents of a new job step to connect",
         "15 minutes on Kubernetes; also limits the start of the Lighthouse",
     ),
-    "staging": Setting(
+    "staging": TimeoutSetting(
         "staging_timeout",
         "time for `--stage` before the nodes use the shared environment instead",
-        needs=Feature.STAGING,
+        needs=RunFeature.STAGING,
     ),
-    "keeper": Setting(
+    "keeper": TimeoutSetting(
         "keeper_timeout",
         "how long a rank waits for its keeper, and for other ranks to restore state",
-        needs=Feature.KEEPER,
+        needs=RunFeature.KEEPER,
     ),
-    "agent": Setting(
+    "agent": TimeoutSetting(
         "agent_timeout",
         "time without a heartbeat before an agent counts as lost; a health check during a recovery gets half of it",
         "plus the heartbeat interval above 100 nodes",
     ),
-    "reconnect": Setting(
+    "reconnect": TimeoutSetting(
         "reconnect_timeout",
         "how long an unreachable node that cannot be replaced keeps its ranks",
         "at least `outage` if nothing else holds the training state",
         OFF,
-        needs=Feature.NETWORK,
+        needs=RunFeature.NETWORK,
     ),
-    "outage": Setting(
+    "outage": TimeoutSetting(
         "outage_timeout", "how long a run that has trained waits for storage, the network or missing nodes", zero=OFF
     ),
-    "head": Setting("head_timeout", "time without a controller heartbeat before the agents elect a new head"),
-    "orphan": Setting(
+    "head": TimeoutSetting("head_timeout", "time without a controller heartbeat before the agents elect a new head"),
+    "orphan": TimeoutSetting(
         "orphan_timeout",
         "time without a controller before an agent ends its ranks and the job",
         "by default at least `outage`; 2 minutes in a local run, 30 on Kubernetes",
-        needs=Feature.NETWORK,
+        needs=RunFeature.NETWORK,
         if_too_short="ranks are stopped while they may still get a quorum",
         json_name="step",
     ),
-    "on-event": Setting("on_event_timeout", "time for one call of the `--on-event` command", needs=Feature.ON_EVENT),
-    "backoff": Setting(
+    "on-event": TimeoutSetting(
+        "on_event_timeout", "time for one call of the `--on-event` command", needs=RunFeature.ON_EVENT
+    ),
+    "backoff": TimeoutSetting(
         "backoff", "delay before the second restart without progress", "doubles with each further restart", OFF
     ),
-    "backoff-max": Setting("backoff_max", "maximum delay before a restart", zero=OFF),
+    "backoff-max": TimeoutSetting("backoff_max", "maximum delay before a restart", zero=OFF),
 }
 MAX_SECONDS = 365 * 86400
 

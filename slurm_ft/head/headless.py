@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Unpack
 
-from slurm_ft.controller.checkpoints.held_states import Situation, Write, reach_keepers, survey, write_patience
+from slurm_ft.controller.checkpoints.held_states import RunSituation, Write, reach_keepers, survey, write_patience
 from slurm_ft.core.event_data import JitEnded, JitOutcome
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
@@ -25,7 +25,7 @@ def store_held_states(paths: RunPaths, policy: Policy) -> None:
     """Has the keepers write the states that storage lacks, and records what became of each."""
     keepers = reach_keepers(paths, policy)
     with contextlib.suppress(OSError):
-        situation = Situation(list(keepers.registry.hosts()), running={}, training=(), saved_at_stop={})
+        situation = RunSituation(list(keepers.registry.hosts()), running={}, training=(), saved_at_stop={})
         for tries_left in reversed(range(TRIES)):
             found = survey(keepers, situation)
             for manifest in found.stored:

@@ -26,7 +26,7 @@ from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
 from slurm_ft.health.storage import folder_faults
 from slurm_ft.health.worker import decode_responses
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus, release_holder
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.slurm.client import SlurmClient
@@ -72,7 +72,7 @@ def check_hosts(
 
 
 def _check_pairs(
-    allocation: Allocation, hosts: Sequence[str], requirements: NodeRequirements, seconds: float
+    allocation: JobAllocation, hosts: Sequence[str], requirements: NodeRequirements, seconds: float
 ) -> tuple[list[Fault], list[str]]:
     """Returns the faults, and the nodes that have responded. Any other would keep a common job step from starting."""
     allocation = replace(allocation, rate_limit=SlurmClient().rate_limit())

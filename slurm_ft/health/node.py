@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.core.memory import Workload
+from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.health.network import has_rdma
 from slurm_ft.node import gpus
 from slurm_ft.util import procfs
@@ -53,7 +53,7 @@ class NodeRequirements:
     root: Path = Path("/")
     state: float = 0.0
     copies: int = 1
-    workload: Workload | None = None
+    workload: MemoryWorkload | None = None
 
 
 def gpu_faults(requirements: NodeRequirements) -> list[str]:
@@ -102,7 +102,7 @@ def _free_host_memory(requirements: NodeRequirements) -> int:
     return min(sizes, default=0)
 
 
-def workload_faults(requirements: NodeRequirements, workload: Workload) -> list[str]:
+def workload_faults(requirements: NodeRequirements, workload: MemoryWorkload) -> list[str]:
     """Reports GPUs or host memory that are too small for the run."""
     smallest = min((gpu.bytes for gpu in gpus.all_gpus(requirements.root) if gpu.bytes), default=None)
     return workload.shortages(smallest, _free_host_memory(requirements))

@@ -32,7 +32,7 @@ TCP_SECONDS = 1.0
 """The TCP test is not repeated after this time, so that a slow link is measured and does not time out."""
 
 
-class Task:
+class PairTask:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._is_first = os.environ["SLURM_NODEID"] == "0"
@@ -119,7 +119,7 @@ def other_nodes(environ: Mapping[str, str]) -> list[str]:
 
 def main() -> None:
     _, medium, seconds = sys.argv
-    task = Task(float(seconds))
+    task = PairTask(float(seconds))
     task.send()  # it has started
     try:
         task.send(seconds=task.through_gpu() if medium == "gpu" else task.through_tcp())

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from slurm_ft.health.isolation import Measurement, Pair
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv
 from slurm_ft.slurm.rate_limit import SRUN_RPCS, RpcBudget
 from slurm_ft.util.aio import wait_for
@@ -30,7 +30,7 @@ class PairTester:
     `responded` has the nodes on which a task has started.
     """
 
-    def __init__(self, allocation: Allocation, environ: Mapping[str, str], timeout: float) -> None:
+    def __init__(self, allocation: JobAllocation, environ: Mapping[str, str], timeout: float) -> None:
         self.responded: set[str] = set()
         self._allocation = allocation
         self._environ = environ
@@ -115,7 +115,7 @@ class PairTester:
         return Measurement(seconds=tuple(map(max, by_gpu)))
 
 
-def pair_argv(allocation: Allocation, name: str, pair: Pair, argv: Sequence[str], minutes: int) -> list[str]:
+def pair_argv(allocation: JobAllocation, name: str, pair: Pair, argv: Sequence[str], minutes: int) -> list[str]:
     """Returns the srun command for one task per GPU on both nodes. All tasks receive its standard input."""
     tasks = allocation.gpus_per_host or 1
     options = [*allocation.gpus, f"--ntasks={2 * tasks}", f"--ntasks-per-node={tasks}"]

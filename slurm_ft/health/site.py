@@ -30,7 +30,7 @@ EXIT_CODES = (EXIT_DONE, EXIT_TRY_AGAIN, EXIT_PERMANENT, EXIT_LAUNCH, 143)
 Fields = Mapping[str, str]
 
 
-class Finding(NamedTuple):
+class SiteFinding(NamedTuple):
     setting: str
     effect: str
     remedy: str
@@ -61,7 +61,7 @@ def read_site(client: SlurmClient) -> Site | Unreachable:
     return Site(settings)
 
 
-def findings(site: Site) -> list[Finding]:
+def findings(site: Site) -> list[SiteFinding]:
     settings = site.settings
     return [*_preemption(site), *_ending(settings), *_recovery(settings), *_launching(settings)]
 
@@ -75,10 +75,10 @@ def _number(settings: Fields, name: str) -> int | None:
 # Preemption
 
 
-def _preemption(site: Site) -> Iterator[Finding]:
+def _preemption(site: Site) -> Iterator[SiteFinding]:
     if site.qos is None:
         effect = "sacctmgr cannot list the QOS, so it is unknown whether a preempted run can save"
-        yield Finding("PreemptType=preempt/qos", effect, "ask for the GraceTime and PreemptMode of your QOS")
+        yield SiteFinding("PreemptType=preempt/qos", effect, "ask for the GraceTime and PreemptMode of your QOS")
         return
     victims = [*_preemptible_partitions(site.partitions), *_preemptible_qos(site.qos, site.settings)]
     groups: dict[tuple[str, str, int], list[str]] = {}
@@ -90,10 +90,12 @@ def _preemption(site: Site) -> Iterator[Finding]:
     for (kind, action_name, grace), names in groups.items():
         place = f"{kind} {', '.join(names)}"
         effect = f"a preempted run has only {grace + kill_wait} s, including KillWait, to finish its step and save"
-        yield Finding(f"GraceTime={grace} in {place}", effect, "pass --save-every, or ask for a GraceTime of minutes")
+        yield SiteFinding(
+            f"GraceTime={grace} in {place}", effect, "pass --save-every, or ask for a GraceTime of minutes"
+        )
         if action_name == "CANCEL":
             effect = "Slurm may end a preempted job before the run can requeue it"
-            yield Finding(
+            yield SiteFinding(
                 f"PreemptMode=CANCEL in {place}", effect, "submit with --chain, or ask for PreemptMode=REQUEUE"
             )
 
@@ -122,20 +124,22 @@ def _preemptible_qos(all_qos: Sequence[Fields], settings: Fields) -> Iterator[tu
 # The other settings
 
 
-def _ending(settings: Fields) -> Iterator[Finding]:
+def _ending(settings: Fields) -> Iterator[SiteFinding]:
     if _number(settings, "JobRequeue") == 0:
         effect = "a job does not resume after its time limit, a preemption or the loss of its first node"
-        yield Finding("JobRequeue=0", effect, "add #SBATCH --requeue to your scripts, as `slurm-ft submit` does")
+        yield SiteFinding("JobRequeue=0", effect, "add #SBATCH --requeue to your scripts, as `slurm-ft submit` does")
     for name, action in (("RequeueExit", "requeues"), ("RequeueExitHold", "requeues and holds")):
         codes = [code for code in EXIT_CODES if _is_listed(code, settings.get(name, ""))]
         if codes:
             listed = ", ".join(map(str, codes))
             effect = f"Slurm {action} every run that exits with code {listed}, whether or not it can continue"
-            yield Finding(f"{name}={settings[name]}", effect, f"ask your administrator to remove {listed}")
+            yield SiteFinding(f"{name}={settings[name]}", effect, f"ask your administrator to remove {listed}")
     kill_wait = _number(settings, "KillWait")
     if kill_wait is not None and kill_wait < MIN_KILL_WAIT:
         effect = f"after scancel, a run has only {kill_wait} s to save"
-        yield Finding(f"KillWait={kill_wait}", effect, "end runs with `slurm-ft stop`, which waits for the checkpoint")
+        yield SiteFinding(
+            f"KillWait={kill_wait}", effect, "end runs with `slurm-ft stop`, which waits for the checkpoint"
+        )
 
 
 def _is_listed(code: int, ranges: str) -> bool:
@@ -143,38 +147,42 @@ def _is_listed(code: int, ranges: str) -> bool:
     return any(int(first) <= code <= int(last or first) for first, last in re.findall(r"(\d+)(?:-(\d+))?", ranges))
 
 
-def _recovery(settings: Fields) -> Iterator[Finding]:
+def _recovery(settings: Fields) -> Iterator[SiteFinding]:
     timeout = _number(settings, "SlurmdTimeout")
     setting = f"SlurmdTimeout={timeout}"
     if timeout is not None and not 0 < timeout <= MAX_SLURMD_TIMEOUT:
         effect = "a job with a dead node cannot be requeued until Slurm marks that node as down"
-        yield Finding(setting, effect, "use --spares, or ask for the default of 300")
+        yield SiteFinding(setting, effect, "use --spares, or ask for the default of 300")
     elif timeout is not None and timeout < Policy().reconnect_timeout:
         effect = "Slurm takes a node from the job after a network outage that the run would have survived"
-        yield Finding(setting, effect, "use --spares, or ask for the default of 300")
+        yield SiteFinding(setting, effect, "use --spares, or ask for the default of 300")
     if "overmemorykill" in settings.get("JobAcctGatherParams", "").lower():
         effect = "if one node exceeds the job's memory, Slurm kills the ranks on all nodes before they can save"
-        yield Finding("JobAcctGatherParams=OverMemoryKill", effect, "add #SBATCH --mem=0, or ask for ConstrainRAMSpace")
+        yield SiteFinding(
+            "JobAcctGatherParams=OverMemoryKill", effect, "add #SBATCH --mem=0, or ask for ConstrainRAMSpace"
+        )
     memory = next((name for name in ("DefMemPerCPU", "DefMemPerNode") if _number(settings, name)), None)
     if memory and settings.get("ConstrainRAMSpace") == "yes":
         effect = "with ConstrainRAMSpace, snapshots of the training state may not fit in a job's default memory"
-        yield Finding(f"{memory}={settings[memory]}", effect, "add #SBATCH --mem=0, and see `check --state`")
+        yield SiteFinding(f"{memory}={settings[memory]}", effect, "add #SBATCH --mem=0, and see `check --state`")
     tracker = settings.get("ProctrackType", "")
     if tracker in ("proctrack/pgid", "proctrack/linuxproc"):
         effect = "processes can outlive a killed job step, and keep the GPUs from its replacement"
-        yield Finding(f"ProctrackType={tracker}", effect, "ask for proctrack/cgroup")
+        yield SiteFinding(f"ProctrackType={tracker}", effect, "ask for proctrack/cgroup")
 
 
-def _launching(settings: Fields) -> Iterator[Finding]:
+def _launching(settings: Fields) -> Iterator[SiteFinding]:
     steps = _number(settings, "MaxStepCount")
     if steps is not None and steps < MIN_STEP_COUNT:
         effect = "once a job has started that many job steps, it can replace no node"
-        yield Finding(f"MaxStepCount={steps}", effect, "raise the setting spare_check, or ask for the default of 40000")
+        yield SiteFinding(
+            f"MaxStepCount={steps}", effect, "raise the setting spare_check, or ask for the default of 40000"
+        )
     limit = rate_limit.parse(settings.get("SlurmctldParameters", ""))
     if limit and (seconds := limit.launch_seconds(EXAMPLE_STEPS)) > MAX_LAUNCH_SECONDS:
         effect = f"starting {EXAMPLE_STEPS} replicas, or the standby agents of as many nodes, takes {seconds:.0f} s"
-        yield Finding("SlurmctldParameters=rl_enable", effect, "for large runs, ask for a higher rl_refill_rate")
+        yield SiteFinding("SlurmctldParameters=rl_enable", effect, "for large runs, ask for a higher rl_refill_rate")
     has_job_vni = re.search(r"job_vni(?!=none)", settings.get("SwitchParameters", "").lower())
     if settings.get("SwitchType") == "switch/hpe_slingshot" and not has_job_vni:
         effect = "job steps cannot reach each other over Slingshot, so a run can have only one replica"
-        yield Finding("SwitchParameters without job_vni", effect, "ask for job_vni=user,single_node_vni=user")
+        yield SiteFinding("SwitchParameters without job_vni", effect, "ask for job_vni=user,single_node_vni=user")

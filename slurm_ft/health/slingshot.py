@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.node.gpu_visibility import VNIS
 
@@ -33,7 +33,7 @@ def compare_vnis(vnis: Mapping[str, str]) -> str:
     return f"two job steps share no VNI on Slingshot ({details}), so replicas cannot reach each other: {HINT}"
 
 
-def vni_fault(allocation: Allocation, hosts: Sequence[str]) -> str:
+def vni_fault(allocation: JobAllocation, hosts: Sequence[str]) -> str:
     """Starts a job step on each of two nodes and compares their VNIs. Returns an error message, or ''."""
     environ = step_environment(os.environ, "")
     steps = {

@@ -18,7 +18,7 @@ from typing import Any
 
 from slurm_ft import __version__, env
 from slurm_ft.agent.network import reachable_address
-from slurm_ft.core.memory import Workload
+from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.health.checks import select_checks
 from slurm_ft.health.network import fabric_address
 from slurm_ft.health.node import NodeRequirements
@@ -48,7 +48,7 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
         request["scratch"],
         state=request.get("state", 0.0),
         copies=request.get("copies", 1),
-        workload=Workload(**request["workload"]) if request.get("workload") else None,
+        workload=MemoryWorkload(**request["workload"]) if request.get("workload") else None,
     )
     server = None
     faults = []

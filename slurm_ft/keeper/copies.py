@@ -34,7 +34,7 @@ from slurm_ft.keeper.sending import (
     send_ready,
     send_snapshot,
 )
-from slurm_ft.keeper.store import Entry, MemoryStore
+from slurm_ft.keeper.store import HeldDescriptors, MemoryStore
 from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection
 
@@ -57,10 +57,10 @@ class RemoteCopy(NamedTuple):
     digests: ChunkDigests
 
 
-class Transfer:
+class OutgoingCopy:
     """One snapshot on its way to a neighbor. Without a stamp, the neighbor only allocates the memory for one."""
 
-    def __init__(self, name: str, entry: Entry) -> None:
+    def __init__(self, name: str, entry: HeldDescriptors) -> None:
         """Raises ValueError if the entry is no snapshot buffer."""
         self.name = name
         self.entry = entry
@@ -105,7 +105,7 @@ class Replicator:
 
         # Changed only under the lock. The keys are entry names.
         self._lock = threading.Lock()
-        self._transfers: dict[str, Transfer] = {}
+        self._transfers: dict[str, OutgoingCopy] = {}
         self._writers: dict[str, Connection] = {}
         self._write_locks: dict[str, threading.Lock] = {}
 
@@ -149,7 +149,7 @@ class Replicator:
         """See `KeeperClient.copy`. The transfer goes on if its rank exits, and ends if the snapshot is replaced."""
         entry, _ = self._store.get(name, 0, claim=False, wait=0.0)
         try:
-            transfer = Transfer(name, entry)
+            transfer = OutgoingCopy(name, entry)
         except ValueError as error:
             raise KeeperRefused(str(error)) from None
         if not (transfer.stamp or reserve):
@@ -170,7 +170,7 @@ class Replicator:
                 del self._transfers[name]
         return transfer.error
 
-    def _run(self, transfer: Transfer) -> None:
+    def _run(self, transfer: OutgoingCopy) -> None:
         try:
             transfer.error = self._send_to_any(transfer)
         except SnapshotOverwritten:
@@ -181,7 +181,7 @@ class Replicator:
             del transfer.entry  # a result that no rank asks for must not keep the memory
             transfer.done.set()
 
-    def _send_to_any(self, transfer: Transfer) -> str:
+    def _send_to_any(self, transfer: OutgoingCopy) -> str:
         """Returns why no neighbor has the snapshot, or ""."""
         failure = "no other node has a keeper"
         for host, peer in self._neighbors():
@@ -208,7 +208,7 @@ class Replicator:
         self._candidates_expire = min(self._candidates_expire, time.monotonic() + PROBE_INTERVAL)
         return failure
 
-    def _send(self, transfer: Transfer, host: str, peer: KeeperAddress) -> None:
+    def _send(self, transfer: OutgoingCopy, host: str, peer: KeeperAddress) -> None:
         name = transfer.name
         source = transfer.source
         with self._connected(peer) as connection:
@@ -331,7 +331,7 @@ class Replicator:
                 receive_snapshot(connection, entry.descriptors[0], size)
                 send_ready(connection)
 
-    def _replace_entry(self, name: str, size: int, training: str) -> Entry:
+    def _replace_entry(self, name: str, size: int, training: str) -> HeldDescriptors:
         with contextlib.suppress(KeeperRefused):
             self._store.drop(name, os.getpid())
         descriptor = self._store.allocate(size, is_snapshot=True)
@@ -348,7 +348,7 @@ class Replicator:
             self._store.drop(name, os.getpid())
         connection.send_message({"ok": True})
 
-    def _find_entry(self, name: str) -> Entry | None:
+    def _find_entry(self, name: str) -> HeldDescriptors | None:
         with contextlib.suppress(KeeperRefused):
             return self._store.get(name, os.getpid(), claim=False, wait=0.0)[0]
         return None
@@ -394,7 +394,7 @@ def _attempt_of(file: SnapshotFile, stamp: bytes) -> int:
         return 0
 
 
-def _stamp_of(entry: Entry | None) -> bytes:
+def _stamp_of(entry: HeldDescriptors | None) -> bytes:
     try:
         return SnapshotFile(entry.descriptors[0]).stamp if entry else b""
     except ValueError:  # nothing has arrived yet

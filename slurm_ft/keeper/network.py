@@ -22,7 +22,7 @@ from slurm_ft.keeper.sending import SnapshotOverwritten, allocation_timeout
 from slurm_ft.wire.peer_stream import (
     HANDSHAKE_SECONDS,
     Connection,
-    Refused,
+    PeerRefused,
     TransportError,
     client_handshake,
     server_handshake,
@@ -140,8 +140,8 @@ def request(connection: Connection, message: Message) -> Message:
 
 
 def reply(connection: Connection) -> Message:
-    """Returns the next reply. Raises Refused with the keeper's reason."""
+    """Returns the next reply. Raises PeerRefused with the keeper's reason."""
     message = connection.receive_message()
     if message.get("ok") is not True:
-        raise Refused(str(message.get("why", "the keeper gave no reason")))
+        raise PeerRefused(str(message.get("why", "the keeper gave no reason")))
     return message

@@ -28,7 +28,7 @@ from slurm_ft.keeper.pieces import Piece, PieceStore, SnapshotPiece
 from slurm_ft.keeper.protocol import TRAINING, KeeperRefused
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.keeper.sending import SnapshotOverwritten
-from slurm_ft.keeper.store import Entry
+from slurm_ft.keeper.store import HeldDescriptors
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.util import durable
@@ -152,7 +152,7 @@ class PieceService:
                 self._store.forget(manifest.training, manifest.folders)
         connection.send_message({"ok": True, "bytes": size})
 
-    def _snapshot_entries(self) -> Iterator[tuple[int, str, Entry]]:
+    def _snapshot_entries(self) -> Iterator[tuple[int, str, HeldDescriptors]]:
         """Yields the replica, name and entry of each buffer for snapshots, unless these have no place in storage."""
         for name, entry in self._store.snapshots.entries().items():
             training = str(entry.meta.get(TRAINING, ""))

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from slurm_ft.keeper.memory_format import DIVERGED, SnapshotFile
 from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.keeper.sending import CHUNK_BYTES, SnapshotOverwritten
-from slurm_ft.keeper.store import Entry, MemoryStore, size_of
+from slurm_ft.keeper.store import HeldDescriptors, MemoryStore, size_of
 from slurm_ft.run_folder.jit_files import PIECE_PATTERN, Manifest
 from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.syscalls import memfd_create
@@ -52,7 +52,7 @@ class Piece:
 class SnapshotPiece(NamedTuple):
     """The snapshot that a buffer holds while it has this stamp. `entry` keeps the buffer open."""
 
-    entry: Entry
+    entry: HeldDescriptors
     stamp: bytes
 
     @property

@@ -22,7 +22,7 @@ from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import storage
 from slurm_ft.util.debug_log import debug, suppress_logged
-from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS, Connection, PeerGone, Refused, derived_key
+from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS, Connection, PeerGone, PeerRefused, derived_key
 
 SURVEY_TIMEOUT = 30.0
 """Seconds to wait for the keeper on a node that is in use. It may have the only copy, and its node may be busy."""
@@ -81,12 +81,12 @@ class RemoteKeepers:
         try:
             return derived_key(self._paths.transport_secret, PURPOSE)
         except UsageError as error:
-            raise Refused(error.message) from None
+            raise PeerRefused(error.message) from None
 
     def _connect(self, host: str, patience: float = HANDSHAKE_SECONDS) -> contextlib.AbstractContextManager[Connection]:
         address = self.registry.find(host)
         if address is None:
-            raise Refused(f"{host} has no keeper")
+            raise PeerRefused(f"{host} has no keeper")
         return network.connected(address, self._key, self._stall, patience)
 
     def _ask(self, host: str, message: Message, patience: float = HANDSHAKE_SECONDS) -> Message:

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator
 
 from slurm_ft.keeper.memory_format import PAGE, WORD, SnapshotFile
-from slurm_ft.wire.peer_stream import Connection, Refused
+from slurm_ft.wire.peer_stream import Connection, PeerRefused
 
 try:
     import xxhash
@@ -82,7 +82,7 @@ def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None
         if not length:
             return
         if at + length > size:
-            raise Refused(f"a segment of {length} bytes at offset {at} exceeds the {size}-byte buffer")
+            raise PeerRefused(f"a segment of {length} bytes at offset {at} exceeds the {size}-byte buffer")
         while length:
             chunk = buffer[:length]
             connection.receive_into([chunk])
@@ -97,9 +97,9 @@ def send_ready(connection: Connection) -> None:
 
 
 def await_ready(connection: Connection) -> None:
-    """Waits for the peer's `send_ready`. Raises Refused if the peer sends anything else."""
+    """Waits for the peer's `send_ready`. Raises PeerRefused if the peer sends anything else."""
     if connection.receive(len(READY)) != READY:
-        raise Refused("the peer could not store the snapshot")
+        raise PeerRefused("the peer could not store the snapshot")
 
 
 @contextlib.contextmanager

@@ -43,7 +43,7 @@ class Owner:
 
 
 @dataclass
-class Entry:
+class HeldDescriptors:
     """The descriptors stored under one name. They are closed when the last reference to this object is dropped."""
 
     meta: dict[str, Any]
@@ -92,7 +92,7 @@ class MemoryStore:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._entries: dict[str, Entry] = {}
+        self._entries: dict[str, HeldDescriptors] = {}
         self._allocating = 0  # bytes; allocations take long, so they run outside the lock but count towards the limit
         self._lock = threading.Lock()
         self.stopped = threading.Event()
@@ -129,14 +129,14 @@ class MemoryStore:
             self._check_owner(name, pid)
             if name not in self._entries and len(self._entries) >= MAX_ENTRIES:
                 raise KeeperRefused(f"the keeper already has its maximum of {MAX_ENTRIES} entries")
-            new = Entry(meta, list(descriptors), Owner(pid))
+            new = HeldDescriptors(meta, list(descriptors), Owner(pid))
             used = sum(entry.bytes for key, entry in self._entries.items() if key != name)
             if used + new.bytes > self._limit:
                 new.descriptors = []  # they remain the caller's, so `new` must not close them
                 raise KeeperRefused(f"cannot store {new.bytes} bytes: {used} are in use and the limit is {self._limit}")
             self._entries[name] = new
 
-    def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[Entry, int]:
+    def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[HeldDescriptors, int]:
         """Returns an entry and its previous owner's PID. With `claim`, process `pid` becomes the owner.
 
         Raises EntryNotFound, or KeeperRefused if the owner of a claimed entry is still alive after `wait` seconds.
@@ -187,7 +187,7 @@ class MemoryStore:
                 for name, entry in sorted(self._entries.items())
             }
 
-    def entries(self) -> dict[str, Entry]:
+    def entries(self) -> dict[str, HeldDescriptors]:
         with self._lock:
             return dict(self._entries)
 

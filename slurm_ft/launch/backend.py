@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.launch.base import Launcher, Request, Session
+from slurm_ft.launch.base import Launchable, Launcher, Session
 from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -56,7 +56,7 @@ class Backend(abc.ABC):
     def launcher(self, spec: RunSpec, session: Session) -> Launcher:
         """Returns the launcher for the controller of this session."""
 
-    def step_argv(self, request: Request, spec: RunSpec, staging_dir: str) -> list[str]:
+    def step_argv(self, request: Launchable, spec: RunSpec, staging_dir: str) -> list[str]:
         """Returns the command line that a dry run shows for a job step."""
         return start_argv(staging_dir, request.agent_argv())
 

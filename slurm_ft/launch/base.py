@@ -25,7 +25,7 @@ KEEPER_MODULE = "slurm_ft.keeper.server"
 
 
 @dataclass(frozen=True)
-class Allocation:
+class JobAllocation:
     """The Slurm job in which job steps start. An agent's job step requests all of the job's resources on its nodes.
 
     Attributes:
@@ -92,8 +92,8 @@ class Session:
     lacks_mpi: bool = False
 
     @property
-    def allocation(self) -> Allocation:
-        return Allocation(
+    def allocation(self) -> JobAllocation:
+        return JobAllocation(
             self.job_id, self.cpus_per_host, self.gpus_per_host, task=self.task, rate_limit=self.rate_limit
         )
 
@@ -111,7 +111,7 @@ class Session:
             raise RunFolderError(f"`{paths.session}` cannot be read: {error}", "the file is damaged") from None
 
 
-class Request(Protocol):
+class Launchable(Protocol):
     """Describes a job step to a launcher, which runs `agent_argv()` once on each of `hosts`.
 
     `name` must be unique within both the job and the run folder.
@@ -182,7 +182,7 @@ class StandbyRequest:
 
 
 @dataclass(frozen=True)
-class KeeperRequest:
+class KeeperStepRequest:
     """A request for one keeper on each of `hosts`. `start` numbers the keeper launches of a run, from 1."""
 
     paths: RunPaths
@@ -251,7 +251,7 @@ class StepHandle(Protocol):
         return
 
 
-class Supervisor(Protocol):
+class SupervisorView(Protocol):
     """What a launcher's services may use of the controller's decision loop."""
 
     @property
@@ -262,7 +262,7 @@ class Supervisor(Protocol):
     def record(self, kind: Literal[Kind.HOST_PLACED], /, **data: Any) -> object: ...
 
 
-class Stopper(Protocol):
+class StopRequests(Protocol):
     """How a launcher's services ask for a checkpoint, or for the end of the run."""
 
     def save(self, why: str, within: float, /) -> object: ...
@@ -283,13 +283,13 @@ class Launcher(abc.ABC):
     """
 
     can_probe_hosts = False
-    allocation: Allocation | None = None
+    allocation: JobAllocation | None = None
 
     def __init__(self) -> None:
         self.note: Callable[[str], None] = print
 
     @abc.abstractmethod
-    def launch(self, request: Request) -> StepHandle:
+    def launch(self, request: Launchable) -> StepHandle:
         """Starts a job step. Raises LaunchError if its first process cannot be created."""
 
     def hold(self) -> str:
@@ -297,7 +297,7 @@ class Launcher(abc.ABC):
         return ""
 
     @abc.abstractmethod
-    def adopt(self, request: Request, pid: int) -> StepHandle:
+    def adopt(self, request: Launchable, pid: int) -> StepHandle:
         """Returns a handle for an existing job step. Its first process, `pid`, may be dead or on another node."""
 
     @abc.abstractmethod
@@ -308,7 +308,7 @@ class Launcher(abc.ABC):
         """Groups `hosts` into the requests for `start_keepers`. Returns none if the agents start the keepers."""
         return []
 
-    def start_keepers(self, request: KeeperRequest) -> StepHandle:
+    def start_keepers(self, request: KeeperStepRequest) -> StepHandle:
         """Starts the keepers of one group from `keeper_steps`. Raises LaunchError."""
         raise NotImplementedError
 
@@ -316,11 +316,11 @@ class Launcher(abc.ABC):
         """Starts an agent that needs no GPU, beside the replicas. Only Slurm has one. Raises LaunchError."""
         raise NotImplementedError
 
-    def adopt_keepers(self, request: KeeperRequest, pid: int) -> StepHandle:
+    def adopt_keepers(self, request: KeeperStepRequest, pid: int) -> StepHandle:
         """Returns a handle for the keepers that an earlier controller started with `start_keepers`."""
         raise NotImplementedError
 
-    def watch(self, paths: RunPaths, supervisor: Supervisor, stopper: Stopper, epoch: int) -> list[Service]:
+    def watch(self, paths: RunPaths, supervisor: SupervisorView, stopper: StopRequests, epoch: int) -> list[Service]:
         """Returns the services that report the cluster's own actions to the controller of the lease `epoch`."""
         return []
 

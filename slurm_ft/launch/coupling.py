@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from slurm_ft.launch.base import Ended, Request, StepHandle
+from slurm_ft.launch.base import Ended, Launchable, StepHandle
 from slurm_ft.launch.process import WatchedProcess
 
 POLL_INTERVAL = 0.1
@@ -33,7 +33,7 @@ class CoupledStep(StepHandle):
             await self.before_kill(index, ended)
 
     async def _wait_coupled(
-        self, request: Request, launcher: WatchedProcess, failure: re.Pattern[str], kill: signal.Signals
+        self, request: Launchable, launcher: WatchedProcess, failure: re.Pattern[str], kill: signal.Signals
     ) -> int | None:
         """Returns the exit code of a launcher process such as srun.
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Ended, KeeperRequest, StepHandle
+from slurm_ft.launch.base import Ended, KeeperStepRequest, StepHandle
 from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.process import WatchedProcess, describe_exit
 
 
-def start_local_keeper(request: KeeperRequest) -> LocalKeeper:
+def start_local_keeper(request: KeeperStepRequest) -> LocalKeeper:
     """Starts the keeper of the request's only node, marked so that `local.sweep` finds it. Raises LaunchError."""
     (host,) = request.hosts
     environ = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
@@ -41,7 +41,7 @@ class LocalKeeper(StepHandle):
         return Ended(code, f"the keeper {describe_exit(code)}")
 
     async def terminate(self) -> None:
-        self._watched.signal(KeeperRequest.stop_signal)
+        self._watched.signal(KeeperStepRequest.stop_signal)
 
     async def kill(self, unreachable: bool = False) -> None:
         self._watched.signal(signal.SIGKILL)

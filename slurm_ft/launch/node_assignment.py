@@ -10,7 +10,7 @@ from slurm_ft.errors import SpecError
 from slurm_ft.slurm.hostlist import compress
 
 
-class Layout(NamedTuple):
+class NodeAssignment(NamedTuple):
     """The nodes of each replica, and the spare nodes."""
 
     replicas: tuple[tuple[str, ...], ...]
@@ -23,7 +23,7 @@ def assign(
     hosts_per_replica: int,
     spares: int = 0,
     ranks_per_host: int = 1,
-) -> Layout:
+) -> NodeAssignment:
     """Gives each replica consecutive nodes, because Slurm lists nodes in the order of the network topology.
 
     All remaining nodes become spares; `spares` is the minimum number. Raises SpecError with every problem found.
@@ -45,7 +45,7 @@ def assign(
         raise SpecError(problems)
     used = replicas * hosts_per_replica
     groups = [tuple(hosts[start : start + hosts_per_replica]) for start in range(0, used, hosts_per_replica)]
-    return Layout(tuple(groups), tuple(hosts[used:]))
+    return NodeAssignment(tuple(groups), tuple(hosts[used:]))
 
 
 def _fit_problems(hosts: int, replicas: int, hosts_per_replica: int, spares: int) -> list[tuple[str, str]]:

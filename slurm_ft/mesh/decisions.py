@@ -41,7 +41,7 @@ class Action(StrEnum):
 
 
 @dataclass(frozen=True)
-class Loss:
+class MeshLoss:
     """A failed process or node.
 
     Attributes:
@@ -63,7 +63,7 @@ class Loss:
 
 @dataclass(frozen=True)
 class RestartRecord:
-    """A restart that began at monotonic time `t`. The other fields come from its `Loss` and `Decision`."""
+    """A restart that began at monotonic time `t`. The other fields come from its `MeshLoss` and `Decision`."""
 
     t: float
     action: Action
@@ -91,7 +91,7 @@ class Decision:
     outage_since: float | None = None
     trial: bool = False
 
-    def record(self, now: float, loss: Loss) -> RestartRecord:
+    def record(self, now: float, loss: MeshLoss) -> RestartRecord:
         return RestartRecord(now, self.action, loss.slot, loss.index, self.outage_since, self.trial)
 
 
@@ -99,7 +99,12 @@ RESTART_LEVELS = {Action.RESTART: IN_PLACE, Action.RESTART_HOST: BY_STEP, Action
 
 
 def decide(
-    now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int, progressed: float = math.inf
+    now: float,
+    loss: MeshLoss,
+    restarts: Iterable[RestartRecord],
+    policy: Policy,
+    spares: int,
+    progressed: float = math.inf,
 ) -> Decision:
     """Applies the restart policy to a failed process or node. Restarts since `progressed` never expire."""
     if loss.removed and spares:
@@ -113,7 +118,7 @@ def decide(
     replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
     # An outage begins with a heartbeat timeout and lasts until a job step starts on that node.
     since = past[-1].outage_since if loss.launch and past else now if loss.silent and not loss.launch else None
-    situation = restart_levels.Situation(
+    situation = restart_levels.FailureFacts(
         [(restart.t, RESTART_LEVELS[restart.action] if restart.outage_since is None else FREE) for restart in relevant],
         in_place=loss.index is not None,
         has_spare=spares > 0,
@@ -141,7 +146,7 @@ def decide(
 
 
 def decide_from_handler(
-    handler_result: object, now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int
+    handler_result: object, now: float, loss: MeshLoss, restarts: Iterable[RestartRecord], policy: Policy, spares: int
 ) -> Decision | None:
     """Converts a failure handler's return value to a decision. Returns None to defer to the next handler."""
     if not handler_result:
@@ -160,7 +165,7 @@ def decide_from_handler(
     )
 
 
-def _backoff(now: float, loss: Loss, past: Iterable[RestartRecord], policy: Policy) -> float:
+def _backoff(now: float, loss: MeshLoss, past: Iterable[RestartRecord], policy: Policy) -> float:
     return policy.pause(
         1 + sum(now - restart.t < BACKOFF_WINDOW and restart.index in (loss.index, None) for restart in past)
     )

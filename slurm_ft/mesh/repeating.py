@@ -53,7 +53,7 @@ def repeating(allocation: Allocation) -> Iterator[None]:
     _start_successors(allocation, tether.client, succession)
     if env.LOST_NODES in os.environ:
         await_ends(stop_meshes_of_job(EXIT_TRY_AGAIN, CLIENT_IS_GONE))
-    interruption = _Interruption(allocation)
+    interruption = _ProgramStopper(allocation)
     try:
         yield
     finally:
@@ -65,7 +65,7 @@ def repeating(allocation: Allocation) -> Iterator[None]:
             raise SystemExit(EXIT_TRY_AGAIN)
 
 
-class _Interruption:
+class _ProgramStopper:
     """Ends the program before the time limit, or once one of its trainings needs another job."""
 
     def __init__(self, allocation: Allocation) -> None:

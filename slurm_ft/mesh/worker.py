@@ -28,7 +28,7 @@ from slurm_ft.mesh.calls.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.transport.framing import FramedConnection, Header, WorkerConnection
-from slurm_ft.mesh.transport.worker_link import Link, set_link
+from slurm_ft.mesh.transport.worker_link import WorkerLink, set_link
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
 from slurm_ft.util import call_inputs
 
@@ -66,7 +66,7 @@ class Worker:
         self._main_thread = threading.get_ident()
         self._loop = asyncio.new_event_loop()
         self._extent = Extent(tuple(config["labels"]), tuple(config["sizes"]))
-        self._link = Link(config, self._loop, self._send)
+        self._link = WorkerLink(config, self._loop, self._send)
         set_link(self._link)
 
     def run(self) -> None:

@@ -9,11 +9,11 @@ import math
 import os
 import time
 
-from slurm_ft.core.save_interval import Interval, parse_interval
-from slurm_ft.core.saves import Save
+from slurm_ft.core.save_interval import SaveInterval, parse_interval
+from slurm_ft.core.saves import PendingSave
 from slurm_ft.errors import RunFailed, SlurmFTError, UsageError
 from slurm_ft.monarch import rank_reports
-from slurm_ft.monarch.rank_reports import Checkpoint
+from slurm_ft.monarch.rank_reports import ProgramCheckpoint
 from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
 from slurm_ft.train.recovery.last_save import LastSave, last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
@@ -26,14 +26,14 @@ log = logging.getLogger(__name__)
 BEGIN_TIMEOUT = 5.0
 
 
-class Checkpoints:
+class ProgramCheckpoints:
     """The arguments are those of `SlurmFTJob.on_save`. `newest` is the last checkpoint that this object has written."""
 
     def __init__(self, slots: Slots, callback: Callback, every: str, keep: int) -> None:
         self.newest: LastSave | None = None
         self._slots = slots
         self._callback = callback
-        self._interval = parse_interval(slots.runtime.run.spec.policy.save_every or every) or Interval()
+        self._interval = parse_interval(slots.runtime.run.spec.policy.save_every or every) or SaveInterval()
         self._tried_at = time.monotonic()
         resumed = last_save(slots.runtime.run.paths.root)
         self._last_step = resumed.step if resumed else None
@@ -42,7 +42,7 @@ class Checkpoints:
         slots.send_at_each_start(rank_reports.accept_requests, slots.runtime.tether.client, every, keep)
 
     @property
-    def request(self) -> Save | None:
+    def request(self) -> PendingSave | None:
         """The request that the run waits for, unless it has been answered."""
         request = self._slots.runtime.run_state.save
         return request if request and request.id != self._answered else None
@@ -70,7 +70,7 @@ class Checkpoints:
     def save(self, step: int) -> None:
         """Calls the program's function, and raises what that raises. The result answers an open request."""
         request = self.request
-        checkpoint = Checkpoint(request.id if request else secrets.token_hex(6), step, bool(request))
+        checkpoint = ProgramCheckpoint(request.id if request else secrets.token_hex(6), step, bool(request))
         reporters = [slot for slot in self._slots.live() if not request or slot.number in request.attempts]
         reporters.sort(key=lambda slot: not self._moves_after(slot, checkpoint))  # a move counts only its own slot's
         for slot in reporters[:1]:
@@ -86,7 +86,7 @@ class Checkpoints:
         while any(self._moves_after(slot, checkpoint) for slot in reporters):  # another step there would be lost
             time.sleep(POLL_INTERVAL)
 
-    def _moves_after(self, slot: Slot, checkpoint: Checkpoint) -> bool:
+    def _moves_after(self, slot: Slot, checkpoint: ProgramCheckpoint) -> bool:
         """Returns whether this checkpoint is for a planned move of the slot, which has yet to leave its node."""
         move = self._slots.runtime.run_state.moves.current
         return move is not None and (move.id, move.replica) == (checkpoint.id, slot.number) and not slot.lost.done()
@@ -99,7 +99,7 @@ class Checkpoints:
             raise UsageError("the function of on_save has returned a future; it must wait for it, as with slot.race")
         return absolute(os.fspath(path)) if isinstance(path, str | os.PathLike) else ""
 
-    def _report(self, checkpoint: Checkpoint, reporters: list[Slot], path: str, error: str) -> None:
+    def _report(self, checkpoint: ProgramCheckpoint, reporters: list[Slot], path: str, error: str) -> None:
         """The first rank that responds counts as the writer."""
         self._tried_at = time.monotonic()
         if checkpoint.is_requested:

@@ -18,7 +18,7 @@ from slurm_ft.mesh import Allocation
 from slurm_ft.mesh.calls.runtime import STOP_GRACE, outcome_of
 from slurm_ft.mesh.transport.sockets import PEER_TIMEOUT_MS
 from slurm_ft.monarch import rank, rank_reports
-from slurm_ft.monarch.checkpoints import Checkpoints
+from slurm_ft.monarch.checkpoints import ProgramCheckpoints
 from slurm_ft.monarch.run import default_folder, start_ranks
 from slurm_ft.monarch.sigterm import DelayedSigterm
 from slurm_ft.monarch.slots import CLOSED, JobEnded, Slot, Slots, cause_of
@@ -95,7 +95,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         self._allocation = allocation
         self._paths = RunPaths(folder or default_folder(allocation))
         self._slots: Slots | None = None
-        self._checkpoints: Checkpoints | None = None
+        self._checkpoints: ProgramCheckpoints | None = None
         self._sigterm: DelayedSigterm | None = None
         allocation.resources.callback(self.close)
 
@@ -225,7 +225,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         if not callable(save) or inspect.iscoroutinefunction(save):
             raise UsageError("on_save needs a sync function", "in a coroutine, use asyncio.to_thread(job.report, step)")
         self.apply()  # also after `kill`
-        self._checkpoints = Checkpoints(self._started, save, str(every), keep)
+        self._checkpoints = ProgramCheckpoints(self._started, save, str(every), keep)
         self._sigterm = self._sigterm or DelayedSigterm(self._started.runtime)
 
     def report(self, step: int, loss: float | None = None, *, total_steps: int | None = None) -> None:

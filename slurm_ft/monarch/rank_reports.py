@@ -16,7 +16,7 @@ from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import pause
 
 
-class Checkpoint(NamedTuple):
+class ProgramCheckpoint(NamedTuple):
     """A checkpoint of the program. If it `is_requested`, it has the ID of the request."""
 
     id: str
@@ -50,7 +50,7 @@ class _Requests:
 
     def _refuse_without_client(self) -> None:
         if self._latest and self._latest not in _answered and not self._has_client:
-            checkpoint = Checkpoint(self._latest, progress.latest.get("step", 0), is_requested=True)
+            checkpoint = ProgramCheckpoint(self._latest, progress.latest.get("step", 0), is_requested=True)
             checkpoint.pending().finish(wrote=False)
 
 
@@ -72,15 +72,15 @@ async def report(step: int, loss: float | None, total_steps: int | None) -> None
     progress.report(step, loss, total_steps=total_steps)
 
 
-async def begin(checkpoint: Checkpoint) -> None:
+async def begin(checkpoint: ProgramCheckpoint) -> None:
     checkpoint.pending().announce()
 
 
-async def finish(checkpoint: Checkpoint, path: str, error: str) -> None:
+async def finish(checkpoint: ProgramCheckpoint, path: str, error: str) -> None:
     _answered.add(checkpoint.id)
     await asyncio.to_thread(checkpoint.pending().finish, path, wrote=not error, error=error)
 
 
-async def leave_to_others(checkpoint: Checkpoint) -> None:
+async def leave_to_others(checkpoint: ProgramCheckpoint) -> None:
     _answered.add(checkpoint.id)
     checkpoint.pending().finish(wrote=False)

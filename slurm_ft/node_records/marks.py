@@ -66,7 +66,7 @@ def _abandon(process: subprocess.Popen[str]) -> None:
 
 
 def main() -> None:
-    from slurm_ft.node_records.store import Reader
+    from slurm_ft.node_records.store import RecordReader
     from slurm_ft.node_records.summary import Summary
 
     signal.alarm(int(2 * TIMEOUT))  # in case the caller has died
@@ -74,7 +74,7 @@ def main() -> None:
     now = time.time()
     since = now - float(seconds)
     try:
-        summary = Summary(Reader(Path(directory), since, now).read(READ_SECONDS), since, now)
+        summary = Summary(RecordReader(Path(directory), since, now).read(READ_SECONDS), since, now)
     except UsageError as error:
         sys.exit(error.message)
     print(*summary.bad_nodes(os.geteuid()))

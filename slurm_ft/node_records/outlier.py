@@ -12,7 +12,7 @@ SIGNIFICANT = 5.4
 """The log-likelihood ratio that two samples with the same rate exceed with a probability of 0.1%."""
 
 
-class Sample(NamedTuple):
+class FailureSample(NamedTuple):
     """A number of failures in a number of node-seconds."""
 
     failures: int
@@ -27,18 +27,18 @@ class Sample(NamedTuple):
         """The Poisson log-likelihood at the sample's own rate, without the terms that cancel in a ratio."""
         return self.failures * math.log(self.rate) if self.failures else 0.0
 
-    def without(self, other: Sample) -> Sample:
-        return Sample(self.failures - other.failures, self.seconds - other.seconds)
+    def without(self, other: FailureSample) -> FailureSample:
+        return FailureSample(self.failures - other.failures, self.seconds - other.seconds)
 
 
-def find_outlier(samples: Mapping[int, Sample], trusted: int) -> int | None:
+def find_outlier(samples: Mapping[int, FailureSample], trusted: int) -> int | None:
     """Returns the user who differs most from all others, if that is neither chance nor harmless.
 
     It is never the user `trusted`. Between two other users alone, nobody can tell who is right.
     """
     if len(samples) < (2 if trusted in samples else 3):
         return None
-    total = Sample(
+    total = FailureSample(
         failures=sum(sample.failures for sample in samples.values()),
         seconds=sum(sample.seconds for sample in samples.values()),
     )

@@ -53,7 +53,7 @@ NODE_CAUSES = frozenset(
 """The causes that blame a node. A failure with any other cause names none."""
 
 
-class Failure(NamedTuple):
+class NodeFailure(NamedTuple):
     """`times` failures within one hour, the last at the Unix time `at`. `lost` is their downtime in node-seconds."""
 
     node: str
@@ -79,7 +79,7 @@ class Record(NamedTuple):
     end: int
     gpus: int
     usage: Mapping[tuple[str, ...], int]
-    failures: tuple[Failure, ...]
+    failures: tuple[NodeFailure, ...]
 
     @property
     def day(self) -> int:
@@ -133,13 +133,13 @@ def _record(value: Any) -> Record:
     )
 
 
-def _failure(value: Any, start: int, end: int) -> Failure:
+def _failure(value: Any, start: int, end: int) -> NodeFailure:
     cause = Cause(value["cause"])
     node = value["node"]
     is_valid = is_node_name(node) if cause in NODE_CAUSES else node == ""
     if not is_valid:
         raise ValueError("invalid node")
-    return Failure(
+    return NodeFailure(
         node=node,
         cause=cause,
         times=_integer(value["times"], 1, MAX_FAILURES),

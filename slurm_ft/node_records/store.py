@@ -139,7 +139,7 @@ def _own_folder(directory: Path) -> Path:
 # --- Reading ---------------------------------------------------------------------------------------------------------
 
 
-class Reader:
+class RecordReader:
     """Reads the records of the days between the Unix times `since` and `until`.
 
     Attributes:

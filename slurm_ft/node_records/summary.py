@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from slurm_ft.node_records.record import DAY, MAX_NODES, Cause, Failure, Record
+from slurm_ft.node_records.record import DAY, MAX_NODES, Cause, NodeFailure, Record
 from slurm_ft.util.statistics import median_low
 
 MIN_RATE = 1 / (250 * DAY)
@@ -31,12 +31,12 @@ MAX_NAMES_PER_USER = 2 * MAX_NODES
 """Bounds the memory and the output that a user who invents node names can cause."""
 
 
-class Report(NamedTuple):
+class ReportedFailure(NamedTuple):
     """A failure, with the user and the job that it hit."""
 
     user: int
     job: str
-    failure: Failure
+    failure: NodeFailure
 
 
 @dataclass
@@ -47,7 +47,7 @@ class Losses:
     runs: set[tuple[int, str]] = field(default_factory=set)
     node_seconds: float = 0.0
     gpu_seconds: float = 0.0
-    reports: list[Report] = field(default_factory=list)
+    reports: list[ReportedFailure] = field(default_factory=list)
 
     @property
     def failures(self) -> int:
@@ -57,12 +57,12 @@ class Losses:
     def users(self) -> set[int]:
         return {user for user, _ in self.runs}
 
-    def add(self, user: int, record: Record, failure: Failure) -> None:
+    def add(self, user: int, record: Record, failure: NodeFailure) -> None:
         self.causes[failure.cause] += failure.times
         self.runs.add((user, record.run))
         self.node_seconds += failure.lost
         self.gpu_seconds += failure.lost * record.gpus
-        self.reports.append(Report(user, record.job, failure))
+        self.reports.append(ReportedFailure(user, record.job, failure))
 
 
 @dataclass

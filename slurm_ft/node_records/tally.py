@@ -31,7 +31,7 @@ from slurm_ft.node_records.record import (
     MAX_GPUS_PER_NODE,
     NODE_CAUSES,
     Cause,
-    Failure,
+    NodeFailure,
     Record,
     is_node_name,
 )
@@ -47,7 +47,7 @@ HOUR = 3600
 
 
 @dataclass
-class Finding:
+class CountedFailure:
     """One failure at time `t`, which kept `idle_nodes` nodes from training until `until` (None: until now).
 
     `crash` is set while nothing but a rank's exit or a hang is known. `is_injected` findings are not recorded. One that
@@ -88,9 +88,9 @@ class Job:
     node_count: int = 0
     in_use: dict[str, float] = field(default_factory=dict)
     used: list[tuple[str, float, float]] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
-    recovering: dict[int, Finding] = field(default_factory=dict)
-    unavailable: dict[str, Finding] = field(default_factory=dict)
+    findings: list[CountedFailure] = field(default_factory=list)
+    recovering: dict[int, CountedFailure] = field(default_factory=dict)
+    unavailable: dict[str, CountedFailure] = field(default_factory=dict)
     injected_at: dict[int, float] = field(default_factory=dict)
     has_launched: bool = False
 
@@ -152,7 +152,7 @@ class Job:
         t = max(failure.t, self.started)
         if earlier := self.recovering.get(replica.id):
             earlier.until = earlier.until or t
-        finding = Finding(t, Cause.OUTAGE, idle_nodes=len(replica.hosts))
+        finding = CountedFailure(t, Cause.OUTAGE, idle_nodes=len(replica.hosts))
         was_just_injected = event.t - self.injected_at.get(replica.id, -math.inf) < INJECTION_WINDOW
         finding.is_injected = was_just_injected or event.data.get("injected") is True
         if failure.cause == known_errors.GPU or failure.nonfinite:
@@ -205,7 +205,7 @@ class Job:
                 current.crash = None
             finding = current
         elif known is None:
-            finding = Finding(event.t, cause, node, is_injected=current is not None and current.is_injected)
+            finding = CountedFailure(event.t, cause, node, is_injected=current is not None and current.is_injected)
             self.findings.append(finding)
         else:
             return
@@ -214,10 +214,10 @@ class Job:
 
     # Judging the findings in hindsight
 
-    def judged(self) -> Iterator[Finding]:
+    def judged(self) -> Iterator[CountedFailure]:
         """Yields the findings to record. A later event can change the cause of an earlier one."""
         findings = [finding for finding in self.findings if not finding.is_injected]
-        crashes: defaultdict[str, list[Finding]] = defaultdict(list)
+        crashes: defaultdict[str, list[CountedFailure]] = defaultdict(list)
         unavailable = [finding for finding in findings if finding.cause in UNAVAILABLE]
         for finding in findings:
             if finding.crash is not None:
@@ -231,12 +231,12 @@ class Job:
         for same in crashes.values():
             yield from self._judged_crashes(same)
 
-    def _hit_most_nodes(self, finding: Finding, unavailable: list[Finding]) -> bool:
+    def _hit_most_nodes(self, finding: CountedFailure, unavailable: list[CountedFailure]) -> bool:
         half = max(1, self.node_count // 2)
         nodes = (other.node for other in unavailable if abs(other.t - finding.t) < OUTAGE_WINDOW)
         return len(unavailable) > half and len(set(nodes)) > half
 
-    def _judged_crashes(self, same: list[Finding]) -> Iterator[Finding]:
+    def _judged_crashes(self, same: list[CountedFailure]) -> Iterator[CountedFailure]:
         """Judges the crashes that have one signature."""
         node, *other_nodes = {finding.crash.host for finding in same if finding.crash}
         repeats_on_one_node = len(same) > 1 and not other_nodes
@@ -248,7 +248,7 @@ class Job:
             for finding in same:
                 yield finding if self._is_cured(finding) else replace(finding, cause=Cause.PROGRAM)
 
-    def _is_cured(self, finding: Finding) -> bool:
+    def _is_cured(self, finding: CountedFailure) -> bool:
         crash = finding.crash
         assert crash is not None
         replica = self.state.replicas[crash.replica]
@@ -285,7 +285,7 @@ def _usage(periods: list[tuple[str, float, float]], first: int, last: int) -> di
     return {tuple(nodes): duration for duration, nodes in groups.items()}
 
 
-def _failures(findings: list[Finding], end: float, max_lost: int) -> tuple[Failure, ...]:
+def _failures(findings: list[CountedFailure], end: float, max_lost: int) -> tuple[NodeFailure, ...]:
     """Merges the findings of one day by node, cause and hour, within the limits of a record."""
     times = Counter[tuple[str, Cause, int]]()
     lost = Counter[tuple[str, Cause, int]]()
@@ -300,7 +300,7 @@ def _failures(findings: list[Finding], end: float, max_lost: int) -> tuple[Failu
         times[key] += not finding.is_repeat
         latest[key] = int(finding.t)
     failures = (
-        Failure(key[0], key[1], min(max(1, times[key]), MAX_FAILURES), at, lost[key]) for key, at in latest.items()
+        NodeFailure(key[0], key[1], min(max(1, times[key]), MAX_FAILURES), at, lost[key]) for key, at in latest.items()
     )
     return tuple(sorted(failures, key=lambda failure: not failure.node)[:MAX_FAILURES])
 

@@ -21,7 +21,7 @@ from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.slurm.states import ExitCode, Phase
+from slurm_ft.slurm.states import ExitCode, JobPhase
 from slurm_ft.slurm.views import AccountRow, NoAccounting, Unreachable
 
 NAME = re.compile(r"sft-r([0-9]+)-s([0-9]+)")
@@ -30,7 +30,7 @@ COLUMNS = ("JOB_STEP", "NAME", "STATE", "EXIT", "HOSTS", "SECONDS", "MAXRSS", "S
 
 
 @dataclass(frozen=True)
-class Step:
+class AccountedStep:
     """One job step from the event log, with its sacct record in `row` if there is one."""
 
     job_id: str
@@ -56,7 +56,7 @@ class Accounts:
     """The result of matching. `others` holds the job steps that only sacct knows; `notes` explains the differences."""
 
     jobs: tuple[AccountRow, ...]
-    steps: tuple[Step, ...]
+    steps: tuple[AccountedStep, ...]
     others: tuple[AccountRow, ...]
     notes: tuple[str, ...]
 
@@ -110,7 +110,7 @@ def reconcile(
     return Accounts(jobs, tuple(steps), others, tuple(_notes(jobs, steps, others, code)))
 
 
-def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Step]:
+def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[AccountedStep]:
     job = ""
     started = []
     ends: dict[tuple[str, int, int], str] = {}
@@ -132,7 +132,7 @@ def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Step]
         hosts = tuple(str(host) for host in event.data.get("hosts") or ())
         ended = ends.get((job, event.replica, _number(event)), "")
         name = str(event.data.get("name") or f"sft-r{event.replica}-s{_number(event)}")
-        steps.append(Step(job, event.replica, hosts, event.t, ended, tuple(during), None, name))
+        steps.append(AccountedStep(job, event.replica, hosts, event.t, ended, tuple(during), None, name))
     return steps
 
 
@@ -151,7 +151,7 @@ def _outcome(incident: Incident) -> str:
 
 
 def _notes(
-    jobs: Sequence[AccountRow], steps: Sequence[Step], others: Sequence[AccountRow], code: int | None
+    jobs: Sequence[AccountRow], steps: Sequence[AccountedStep], others: Sequence[AccountRow], code: int | None
 ) -> Iterable[str]:
     for job in jobs:
         yield from _derived(job, steps, code)
@@ -170,13 +170,13 @@ def _notes(
     for row in others:
         yield f"job step {row.id} ({row.name}) is in sacct but not in the run's event log"
     for step in steps:
-        if step.row is not None and step.ended and step.row.state.state.phase is Phase.RUNNING:
+        if step.row is not None and step.ended and step.row.state.state.phase is JobPhase.RUNNING:
             yield f"job step {step.row.id} has exited, but sacct shows it as running: the accounting lags"
     if any(job.state.raw.upper().startswith("REQUEUED") for job in jobs):
         yield "the job was requeued: it has one record for each time it ran"
 
 
-def _derived(job: AccountRow, steps: Sequence[Step], code: int | None) -> Iterable[str]:
+def _derived(job: AccountRow, steps: Sequence[AccountedStep], code: int | None) -> Iterable[str]:
     """Explains a nonzero derived exit code of a job whose run succeeded."""
     derived = job.derived
     if derived is None or derived == ExitCode(0, 0) or code != 0:
@@ -213,7 +213,7 @@ def lines(accounts: Accounts) -> list[str]:
     return output
 
 
-def _cells(step: Step) -> list[str]:
+def _cells(step: AccountedStep) -> list[str]:
     row = step.row
     if row is None:
         return ["-", step.name, "-", "-", ",".join(step.hosts), "-", "-", step.description]

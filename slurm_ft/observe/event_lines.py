@@ -35,7 +35,7 @@ from slurm_ft.observe.event_text import (
 from slurm_ft.observe.incidents import IncidentTracker
 from slurm_ft.observe.ledger import MALFORMED, Ledger
 from slurm_ft.observe.lost_updates import LostUpdateCounter
-from slurm_ft.observe.pace import Pace
+from slurm_ft.observe.pace import StepPace
 from slurm_ft.observe.text import clean, pad, plural, span, width, words
 
 REPEAT_INTERVAL = 10.0
@@ -77,7 +77,7 @@ class EventFormatter:
         self._sources: dict[int | None, str] = {}  # where each replica's current attempt has got its state
         self._stored: dict[int | None, Any] = {}  # the last step of each replica that was shown to be in storage
         self._stalls: set[int | None] = set()  # those that were shown
-        self._pace = Pace()
+        self._pace = StepPace()
         self._lost_updates = LostUpdateCounter()
         self._has_failed = False
         self._is_protected = False

@@ -66,7 +66,7 @@ def follow(
     Without a terminal, the statement of protection is wrapped to `columns`, if given. If the caller's
     `summary_follows`, a successful run leaves only the table's first lines on the terminal.
     """
-    view = View(
+    view = FollowingView(
         paths, out, is_tty, now, size, policy, EventFormatter(verbose, None if is_tty else columns), summary_follows
     )
     if since:
@@ -83,7 +83,7 @@ def follow(
         wait(POLL_SECONDS)
 
 
-class View:
+class FollowingView:
     """Writes event lines and, on a terminal, the status table below them."""
 
     def __init__(

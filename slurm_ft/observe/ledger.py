@@ -23,7 +23,7 @@ from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.observe.incidents import IncidentTracker, Vote
 from slurm_ft.observe.lost_updates import LostUpdateCounter
-from slurm_ft.observe.pace import Pace
+from slurm_ft.observe.pace import StepPace
 from slurm_ft.observe.transfers import Transfers
 from slurm_ft.observe.work import Skipped, Work, WorkCounter
 from slurm_ft.run_folder.event_log import Follower, fold_cached
@@ -132,7 +132,7 @@ class Ledger:
         self.counter = WorkCounter()
         self.incidents = IncidentTracker()
         self.loss = LossCurve()
-        self.pace = Pace()
+        self.pace = StepPace()
         self.lost_updates = LostUpdateCounter()
         self.checkpoints = Index()
         self.jit = JitIndex()

@@ -241,7 +241,7 @@ def text(by_name: Mapping[str, Sequence[Sample]], definitions: Mapping[str, Defi
 # --- the endpoint ----------------------------------------------------------------------------------------------------
 
 
-class Endpoint(NamedTuple):
+class MetricsEndpoint(NamedTuple):
     """The URL, server and thread of a running metrics endpoint."""
 
     url: str
@@ -249,7 +249,7 @@ class Endpoint(NamedTuple):
     thread: threading.Thread
 
 
-def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], float]) -> Endpoint:
+def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], float]) -> MetricsEndpoint:
     """Serves metrics in a background thread. Raises UsageError if prometheus-client or the port is unavailable."""
     try:
         from prometheus_client import CollectorRegistry, start_http_server
@@ -274,4 +274,4 @@ def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], floa
     except OSError as error:
         raise UsageError(f"cannot listen on {address}:{port}: {error.strerror}", "choose another port") from None
     host = f"[{address}]" if ":" in address else address
-    return Endpoint(f"http://{host}:{server.server_port}/metrics", server, thread)
+    return MetricsEndpoint(f"http://{host}:{server.server_port}/metrics", server, thread)

@@ -20,7 +20,7 @@ from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node_records import tally
 from slurm_ft.node_records.record import NODE_CAUSES, Record
-from slurm_ft.node_records.summary import Losses, Report, Summary
+from slurm_ft.node_records.summary import Losses, ReportedFailure, Summary
 from slurm_ft.observe import metrics, runs, text
 from slurm_ft.observe.metrics import Definition, Sample
 from slurm_ft.run_folder.paths import RunPaths
@@ -70,7 +70,7 @@ def user_name(user: int) -> str:
 
 
 @dataclass(frozen=True)
-class Node:
+class FailedNode:
     """A node that has failed. It `is_bad` for everybody, and `is_avoided` by the runs of this user."""
 
     name: str
@@ -80,7 +80,7 @@ class Node:
     is_avoided: bool
 
     @property
-    def evidence(self) -> list[Report]:
+    def evidence(self) -> list[ReportedFailure]:
         """The latest failures, starting with one of each user, so that no user can crowd out the others."""
         newest_first = sorted(self.losses.reports, key=lambda report: report.failure.at, reverse=True)
         latest = list({report.user: report for report in reversed(newest_first)}.values())[:MAX_EVIDENCE]
@@ -94,12 +94,12 @@ class Node:
         return backend_of("slurm").drain_command(self.name, reason)
 
 
-def failed_nodes(summary: Summary) -> list[Node]:
+def failed_nodes(summary: Summary) -> list[FailedNode]:
     """Returns the nodes that have failed, worst first."""
     bad = set(summary.bad_nodes())
     avoided = set(summary.bad_nodes(os.geteuid()))
     nodes = [
-        Node(name, summary.seconds_on(name) / HOUR, losses, name in bad, name in avoided)
+        FailedNode(name, summary.seconds_on(name) / HOUR, losses, name in bad, name in avoided)
         for name, losses in summary.by_node.items()
     ]
     nodes.sort(
@@ -155,13 +155,13 @@ def _cells(losses: Losses, hours: float) -> list[str]:
     ]
 
 
-def _row(node: Node) -> list[str]:
+def _row(node: FailedNode) -> list[str]:
     state = "bad" if node.is_bad else "suspect" if node.is_avoided else text.NOTHING
     causes = ", ".join(f"{cause} {count}" for cause, count in node.losses.causes.most_common())
     return [node.name, state, text.number(node.hours, 1), *_cells(node.losses, node.hours), causes]
 
 
-def _case_against(node: Node) -> Iterator[str]:
+def _case_against(node: FailedNode) -> Iterator[str]:
     yield f"{node.name} has failed {len(node.losses.runs)} runs of {len(node.losses.users)} users:"
     rows = (
         [_local_time(failure.at), user_name(user), f"job {job or '?'}", failure.cause]
@@ -206,7 +206,7 @@ def _losses_to_json(losses: Losses, hours: float) -> dict[str, Any]:
     }
 
 
-def _node_to_json(node: Node) -> dict[str, Any]:
+def _node_to_json(node: FailedNode) -> dict[str, Any]:
     evidence = [
         {"time": text.iso(failure.at), "user": user_name(user), "job_id": job, "cause": failure.cause}
         for user, job, failure in (node.evidence if node.is_bad else ())

@@ -14,7 +14,7 @@ WINDOW_SECONDS = 1800.0
 MAX_POINTS = 1000
 
 
-class Pace:
+class StepPace:
     """Follows the highest training step. Restarts, hangs and the time between jobs do not count as step time.
 
     Attributes:

@@ -6,7 +6,7 @@ from typing import Any
 
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy, RunSpec
-from slurm_ft.core.timeout_settings import SETTINGS, Feature
+from slurm_ft.core.timeout_settings import SETTINGS, RunFeature
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe.ledger import Ledger
@@ -17,15 +17,15 @@ TIMES = {setting.field: name for name, setting in SETTINGS.items() if hasattr(Po
 """The name for `--timeout` of each timeout of `Policy`."""
 
 
-def features_of_run(paths: RunPaths, ledger: Ledger) -> set[Feature]:
+def features_of_run(paths: RunPaths, ledger: Ledger) -> set[RunFeature]:
     """Returns what a run uses, or all features if its `run.json` is unreadable."""
     try:
         return features(RunSpec.from_json(read_json(paths.spec)), ledger)
     except SlurmFTError:
-        return set(Feature)
+        return set(RunFeature)
 
 
-def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
+def features(spec: RunSpec, ledger: Ledger) -> set[RunFeature]:
     """Returns what a run uses. Several replicas count as using torchft until they have shown otherwise."""
     several_replicas = (len(ledger.state.replicas) or spec.replicas) > 1
     has_manager = ledger.state.uses_torchft or bool(ledger.training.members)
@@ -33,21 +33,21 @@ def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
     keeper = spec.replica.keeper != "off" or spec.replica.on_demand_copies > 0
     backend = backend_of(spec.cluster)
     used = {
-        Feature.TORCHFT: torchft,
-        Feature.PEERS: torchft and several_replicas,
-        Feature.REPLICAS: several_replicas,
-        Feature.NODES: spec.hosts > 1,
-        Feature.TRANSFERS: (torchft or keeper) and spec.hosts > 1,
-        Feature.KEEPER: keeper,
-        Feature.SLURM: backend.uses_slurm,
-        Feature.NETWORK: not backend.is_one_machine,
-        Feature.STAGING: bool(spec.stage),
-        Feature.ON_EVENT: bool(spec.on_event),
+        RunFeature.TORCHFT: torchft,
+        RunFeature.PEERS: torchft and several_replicas,
+        RunFeature.REPLICAS: several_replicas,
+        RunFeature.NODES: spec.hosts > 1,
+        RunFeature.TRANSFERS: (torchft or keeper) and spec.hosts > 1,
+        RunFeature.KEEPER: keeper,
+        RunFeature.SLURM: backend.uses_slurm,
+        RunFeature.NETWORK: not backend.is_one_machine,
+        RunFeature.STAGING: bool(spec.stage),
+        RunFeature.ON_EVENT: bool(spec.on_event),
     }
     return {feature for feature, is_used in used.items() if is_used}
 
 
-def applies(name: str, used: set[Feature]) -> bool:
+def applies(name: str, used: set[RunFeature]) -> bool:
     needs = SETTINGS[name].needs
     return needs is None or needs in used
 
@@ -62,16 +62,16 @@ def ordered_timeouts(policy: Policy, ledger: Ledger) -> list[timeouts.Timeout]:
     return timeouts.hierarchy(policy, reported, in_a_job=not backend.is_one_machine)
 
 
-def lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
+def lines(policy: Policy, ledger: Ledger, used: set[RunFeature]) -> list[str]:
     output = ["policy:"]
-    if Feature.REPLICAS in used:
+    if RunFeature.REPLICAS in used:
         output.append(_line("min_replicas", f"{policy.min_replicas}: with fewer, the run pauses, then saves and ends"))
     for name, budget, meaning in (
         ("in_place", policy.in_place, "in-place restarts per replica"),
         ("step", policy.step, "restarts in a new job step per replica"),
     ):
         output.append(_line(name, f"{budget.restarts} in {budget.seconds:g} s: {meaning}"))
-    ordered = ordered_timeouts(policy, ledger) if Feature.TORCHFT in used else []
+    ordered = ordered_timeouts(policy, ledger) if RunFeature.TORCHFT in used else []
     shown_in_order = {timeout.name for timeout in ordered}
     output.append("timeouts:" if ledger.state.roles else "timeouts, set by --timeout NAME=DURATION:")
     for field, name in TIMES.items():
@@ -83,8 +83,8 @@ def lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
     return output
 
 
-def warning_lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
-    ordered = ordered_timeouts(policy, ledger) if Feature.TORCHFT in used else []
+def warning_lines(policy: Policy, ledger: Ledger, used: set[RunFeature]) -> list[str]:
+    ordered = ordered_timeouts(policy, ledger) if RunFeature.TORCHFT in used else []
     return [f"warning: {warning}" for warning in timeouts.order_warnings(ordered)]
 
 
@@ -98,7 +98,7 @@ def _line(name: str, description: str) -> str:
     return f"  {name:<15} {description}"
 
 
-def to_json(policy: Policy, ledger: Ledger, used: set[Feature]) -> dict[str, Any]:
+def to_json(policy: Policy, ledger: Ledger, used: set[RunFeature]) -> dict[str, Any]:
     """Returns the `policy`, `timeouts` and `warnings` keys of `slurm-ft explain --json`, whether they apply or not."""
     ordered = ordered_timeouts(policy, ledger)
     return {

@@ -26,7 +26,7 @@ CURSOR_UP = b"\x1b[A"
 
 
 @dataclass
-class Position:
+class OutputPosition:
     """How far the output has been read. It can be stored as JSON, so that another process continues from there.
 
     Attributes:
@@ -120,7 +120,7 @@ class RankOutput:
         self,
         paths: RunPaths,
         target: logs.LogTarget,
-        position: Position,
+        position: OutputPosition,
         labels: bool = True,
         now: Callable[[], float] = time.monotonic,
         is_brief: bool = False,
@@ -153,10 +153,10 @@ class RankOutput:
         self.position.attempts.update({str(replica): attempt for replica, attempt in newest.items()})
 
 
-def end_of_output(paths: RunPaths, target: logs.LogTarget) -> Position:
+def end_of_output(paths: RunPaths, target: logs.LogTarget) -> OutputPosition:
     """Returns the position after all that the selected ranks have written so far."""
     found = _find(paths, target)
-    position = Position({str(log.replica): log.attempt for log in found.values()})
+    position = OutputPosition({str(log.replica): log.attempt for log in found.values()})
     for name, log in found.items():
         if log.attempt == position.attempts[str(log.replica)]:
             with contextlib.suppress(OSError):

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from statistics import mean, median  # noqa: TID251 (only the command plans)
 from typing import NamedTuple
 
-from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload
+from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, MemoryWorkload
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.node.affinity import CPUS_PER_RANK
 from slurm_ft.observe.text import elapsed, plural
 from slurm_ft.plan.rates import Rates
-from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, simulate_run
+from slurm_ft.plan.simulate import Outcome, RecoveryTimes, Setting, SimulatedCause, simulate_run
 
 MAX_REPLICAS = 512
 """The most replicas that the Lighthouse supports. Their quorum takes about half of the heartbeat timeout."""
@@ -64,7 +64,7 @@ class PlanInputs:
     memory: float = 80e9
     network: float | None = None
     save_rate: float = 2e9
-    recovery: Recovery = field(default_factory=Recovery)
+    recovery: RecoveryTimes = field(default_factory=RecoveryTimes)
     policy: Policy = field(default_factory=Policy)
     nodes: int | None = None
     spares: int | None = None
@@ -78,10 +78,10 @@ class PlanInputs:
     sync_rate: float | None = None
     heal_rate: float | None = None
 
-    def workload(self, nodes: int, sync_steps: int | None) -> Workload:
+    def workload(self, nodes: int, sync_steps: int | None) -> MemoryWorkload:
         mode = self.mode or ("per-step" if sync_steps == 1 else "diloco")
         parameters = (self.state or 0.0) / (STATE_COPIES * COPY_BYTES)
-        return Workload(parameters, mode, nodes, self.gpus, self.fragments, self.keeper, self.copies)
+        return MemoryWorkload(parameters, mode, nodes, self.gpus, self.fragments, self.keeper, self.copies)
 
 
 class Choice(NamedTuple):
@@ -105,7 +105,7 @@ class Plan:
         return median(values), min(values), max(values)
 
     @property
-    def workload(self) -> Workload:
+    def workload(self) -> MemoryWorkload:
         return self.inputs.workload(self.setting.nodes, self.setting.sync_steps)
 
     @property
@@ -256,7 +256,7 @@ def _sync(inputs: PlanInputs, seconds: float) -> tuple[int, str]:
 
 def node_loss_rate(rates: Rates) -> float:
     """Returns the rate of failures that require a replacement node, per node and second."""
-    return rates.of.get(Cause.HOST, 0.0) + rates.of.get(Cause.GPU, 0.0)
+    return rates.of.get(SimulatedCause.HOST, 0.0) + rates.of.get(SimulatedCause.GPU, 0.0)
 
 
 def _spares(inputs: PlanInputs, nodes: int) -> tuple[int, int, str]:
@@ -334,7 +334,7 @@ def _save_every(setting: Setting) -> tuple[float, str]:
     The interval is sqrt(2 * checkpoint time * mean time between failures).
     """
     alone = setting.replicas == 1
-    rate = setting.hosts * (sum(setting.rates.values()) if alone else setting.rates.get(Cause.RUN, 0.0))
+    rate = setting.hosts * (sum(setting.rates.values()) if alone else setting.rates.get(SimulatedCause.RUN, 0.0))
     if not rate:
         return setting.seconds, "peers hold the state, and the rates include no failure of the whole run"
     what = "a failure" if alone else "a failure of the whole run"

@@ -14,14 +14,14 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
 from slurm_ft.node_records import record
-from slurm_ft.node_records.outlier import Sample, find_outlier
+from slurm_ft.node_records.outlier import FailureSample, find_outlier
 from slurm_ft.node_records.summary import Summary
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import LEFT_OUT, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
 from slurm_ft.observe.nodes import user_name
 from slurm_ft.observe.text import plural
-from slurm_ft.plan.simulate import Cause, Recovery
+from slurm_ft.plan.simulate import RecoveryTimes, SimulatedCause
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 from slurm_ft.util.statistics import median
@@ -31,13 +31,13 @@ DAY = 86_400.0
 NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")
 """The values of `Incident.cause` that mean a lost node."""
 RECORDED_CAUSES = {
-    record.Cause.NODE_LOST: Cause.HOST,
-    record.Cause.GPU_ERROR: Cause.GPU,
-    record.Cause.HEALTH_CHECK: Cause.GPU,
-    record.Cause.REPEATED_CRASH: Cause.GPU,
-    record.Cause.NON_FINITE: Cause.GPU,
-    record.Cause.CRASH: Cause.PROCESS,
-    record.Cause.HANG: Cause.HANG,
+    record.Cause.NODE_LOST: SimulatedCause.HOST,
+    record.Cause.GPU_ERROR: SimulatedCause.GPU,
+    record.Cause.HEALTH_CHECK: SimulatedCause.GPU,
+    record.Cause.REPEATED_CRASH: SimulatedCause.GPU,
+    record.Cause.NON_FINITE: SimulatedCause.GPU,
+    record.Cause.CRASH: SimulatedCause.PROCESS,
+    record.Cause.HANG: SimulatedCause.HANG,
 }
 """Leaves out the programs' own errors, and stragglers and outages, for which the simulation has no model."""
 
@@ -45,7 +45,7 @@ RECORDED_CAUSES = {
 class Rates(NamedTuple):
     """Failures per node and second, by cause, and the source of these rates."""
 
-    of: Mapping[Cause, float]
+    of: Mapping[SimulatedCause, float]
     source: str
 
     @property
@@ -65,7 +65,7 @@ def read_table(file: Path | None = None) -> Rates:
         source = files("slurm_ft") / "plan/failures.toml" if file is None else file
         value = parse_toml(decode_text(source.read_bytes(), source))
         days = float(value["host_days"])
-        counts = {Cause(name): float(n) for name, n in value["failures"].items()}
+        counts = {SimulatedCause(name): float(n) for name, n in value["failures"].items()}
     except OSError as error:
         raise UsageError(f"cannot read `{file}`: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -77,17 +77,17 @@ def read_table(file: Path | None = None) -> Rates:
 
 def from_records(summary: Summary, source: str) -> Rates:
     """Returns the rates in node records, without those of an outlier. Raises UsageError if they have no failure."""
-    by_user = {user: Counter[Cause]() for user in summary.by_user}
+    by_user = {user: Counter[SimulatedCause]() for user in summary.by_user}
     for user, _, failure in summary.total.reports:
         if failure.cause in RECORDED_CAUSES:
             by_user[user][RECORDED_CAUSES[failure.cause]] += failure.times
-    samples = {user: Sample(by_user[user].total(), summary.by_user[user].total_seconds) for user in by_user}
+    samples = {user: FailureSample(by_user[user].total(), summary.by_user[user].total_seconds) for user in by_user}
     outlier = find_outlier(samples, trusted=os.geteuid())
     if outlier is not None:
         del by_user[outlier]
         source += f" (except those of {user_name(outlier)}, whose rate is far from the others')"
 
-    counts = sum(by_user.values(), Counter[Cause]())
+    counts = sum(by_user.values(), Counter[SimulatedCause]())
     seconds = sum(samples[user].seconds for user in by_user)
     hours = f"{seconds / 3600:,.0f} node hours"
     if not counts or not seconds:
@@ -105,7 +105,7 @@ class RunStats:
 
     spec: RunSpec
     rates: Rates
-    recovery: Recovery
+    recovery: RecoveryTimes
     step: float
     sync_steps: int
 
@@ -134,15 +134,15 @@ def _peers_lost(ledger: Ledger, failures: int, interval: float) -> float | None:
     return max(0.0, goodput.lost - failures * interval / 2) / failures / peers if peers else None
 
 
-def _cause(incident: Incident) -> Cause:
+def _cause(incident: Incident) -> SimulatedCause:
     if incident.cause in NODE_LOSS_CAUSES:
-        return Cause.HOST
+        return SimulatedCause.HOST
     if incident.cause in ("hang", LEFT_OUT):
-        return Cause.HANG
-    return Cause.GPU if incident.rung == SPARE else Cause.PROCESS
+        return SimulatedCause.HANG
+    return SimulatedCause.GPU if incident.rung == SPARE else SimulatedCause.PROCESS
 
 
-def measure_recovery(incidents: Iterable[Incident]) -> Recovery:
+def measure_recovery(incidents: Iterable[Incident]) -> RecoveryTimes:
     """Returns the median duration of each recovery stage. Stages without measurements keep their defaults."""
     durations: dict[str, list[float]] = {}
     for incident in incidents:
@@ -151,13 +151,13 @@ def measure_recovery(incidents: Iterable[Incident]) -> Recovery:
         joined = incident.stages.get("joined", incident.stages.get("progressed"))
         cause = _cause(incident)
         stage = {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.rung)
-        if detected is not None and cause is not Cause.HANG:
-            durations.setdefault("host" if cause is Cause.HOST else "process", []).append(detected)
+        if detected is not None and cause is not SimulatedCause.HANG:
+            durations.setdefault("host" if cause is SimulatedCause.HOST else "process", []).append(detected)
         if detected is not None and relaunched is not None and stage:
             durations.setdefault(stage, []).append(max(0.0, relaunched - detected))
         if relaunched is not None and joined is not None:
             durations.setdefault("start", []).append(max(0.0, joined - relaunched))
-    return replace(Recovery(), **{name: median(values) for name, values in durations.items()})
+    return replace(RecoveryTimes(), **{name: median(values) for name, values in durations.items()})
 
 
 def _step_time(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:

@@ -1,7 +1,7 @@
 """Simulates weeks of training in seconds, with the controller's real decision loop and a simulated clock and cluster.
 
 Failures are drawn from a seed and reported to the loop as agents would report them. Each action takes the time given in
-`Recovery`. The clock skips the time between failures. Lost work and downtime are counted in replica-seconds.
+`RecoveryTimes`. The clock skips the time between failures. Lost work and downtime are counted in replica-seconds.
 
 Healthy and permanently lost replicas need no decisions, so at most SIMULATED replicas are modeled. A failure in any
 other replica is redirected to one of those.
@@ -39,7 +39,7 @@ TICK = 0.001
 """Seconds added to a wait so that rounding cannot leave the clock before the deadline."""
 
 
-class Cause(StrEnum):
+class SimulatedCause(StrEnum):
     """The cause of a failure, which determines how it is detected and recovered from."""
 
     PROCESS = "process"  # a process crashes, and can restart on the same node
@@ -50,7 +50,7 @@ class Cause(StrEnum):
 
 
 @dataclass(frozen=True)
-class Recovery:
+class RecoveryTimes:
     """The duration of each recovery stage in seconds. All defaults except `restart` are from scripts/bench.
 
     Attributes:
@@ -91,14 +91,14 @@ class Setting:
     spares: int
     min_replicas: int
     seconds: float
-    rates: Mapping[Cause, float]
+    rates: Mapping[SimulatedCause, float]
     step: float
     sync_steps: int = 1
     syncing: float = 0.0
     healing: float = 0.0
     saving: float = 0.0
     save_every: float = 3600.0
-    recovery: Recovery = Recovery()
+    recovery: RecoveryTimes = RecoveryTimes()
     policy: Policy = field(default_factory=Policy)
 
     @property
@@ -284,7 +284,7 @@ class Simulation:
         replicas = self._supervisor.state.replicas
         if self._scripted:
             number = self._rng.choice(self._training or [0])
-        if cause is Cause.RUN:
+        if cause is SimulatedCause.RUN:
             self._failures += 1
             self._lost += self._running * (self.now % self._setting.save_every + self._setting.recovery.restart)
         elif number >= self._setting.replicas:
@@ -305,9 +305,9 @@ class Simulation:
         failures = tuple(record for record in state.failures if record.t > old)
         self._supervisor.state = replace(state, failures=failures, spares=spares)
 
-    def _lose_spare(self, cause: Cause) -> None:
+    def _lose_spare(self, cause: SimulatedCause) -> None:
         state = self._supervisor.state
-        if state.spares and cause in (Cause.GPU, Cause.HOST):
+        if state.spares and cause in (SimulatedCause.GPU, SimulatedCause.HOST):
             self._supervisor.state = replace(state, spares=state.spares[1:])
 
     @property
@@ -318,24 +318,24 @@ class Simulation:
     def _running(self) -> int:
         return self._setting.replicas - self._gone - len(self._down_since)
 
-    def _fail(self, r: Replica, host: str, cause: Cause) -> None:
+    def _fail(self, r: Replica, host: str, cause: SimulatedCause) -> None:
         self._failures += 1
         self._cost(r.id, cause)
         recovery = self._setting.recovery
         attempt = {"attempt": r.attempt, "rank": 0, "host": host}
-        if cause is Cause.HOST:
+        if cause is SimulatedCause.HOST:
             self._dead.add(host)
             self._send(recovery.host, Kind.AGENT_LOST, r.id, step=r.step, index=r.hosts.index(host), host=host)
-        elif cause is Cause.HANG:
+        elif cause is SimulatedCause.HANG:
             timeout = max(self._policy.hang_after, FACTOR * self._setting.step)
             self._send(timeout, Kind.RANK_FAILED, r.id, hung=True, **attempt)
-        elif cause is Cause.GPU:
+        elif cause is SimulatedCause.GPU:
             self._faulty.add(host)
             self._send(recovery.process, Kind.RANK_FAILED, r.id, what=GPU_ERROR, **attempt)
         else:
             self._send(recovery.process, Kind.RANK_FAILED, r.id, **attempt)
 
-    def _cost(self, replica: int, cause: Cause) -> None:
+    def _cost(self, replica: int, cause: SimulatedCause) -> None:
         """Counts a failure's immediate cost: the replica's unsynced work, and the time its peers wait or repeat."""
         setting = self._setting
         peers = self._running - (replica not in self._down_since)
@@ -344,19 +344,19 @@ class Simulation:
         self._down_since.setdefault(replica, self.now - since)
         self._lost += peers * (self._peer_loses(since, cause) if peers else 0.0)
 
-    def _peer_loses(self, since: float, cause: Cause) -> float:
+    def _peer_loses(self, since: float, cause: SimulatedCause) -> float:
         """Returns the seconds that each peer loses to a failure `since` seconds after the last sync step."""
         setting = self._setting
         recovery = self._setting.recovery
         each_step = self._setting.sync_steps == 1
         if recovery.peers is not None:
             return recovery.peers
-        if cause is Cause.HANG:  # its heartbeats continue, so its peers wait once (see join_timeout.py)
+        if cause is SimulatedCause.HANG:  # its heartbeats continue, so its peers wait once (see join_timeout.py)
             group = torchft_defaults(self._policy)["process_group"]
             waits = group + max(5.0, 3 * setting.step) if each_step else min(60.0, max(5.0, 10 * setting.interval))
             return waits + recovery.connect
         missed = self._policy.lighthouse.heartbeat_timeout_ms / 1000  # then the quorum stops waiting
-        if cause is Cause.PROCESS:
+        if cause is SimulatedCause.PROCESS:
             missed = min(missed, recovery.process + recovery.clear + recovery.start)
         if each_step:
             return since + missed + recovery.connect

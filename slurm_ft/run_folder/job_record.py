@@ -30,7 +30,7 @@ MAX_READS = 8
 
 
 @dataclass
-class Stage:
+class ScriptStage:
     """The `slurm-ft run` commands of a script that ask for the same folder. The field names are stored.
 
     Attributes:
@@ -60,7 +60,7 @@ class JobRecord:
     submit_dir: str
     start: str
     t: float
-    stages: list[Stage]
+    stages: list[ScriptStage]
 
 
 def directories(environ: Mapping[str, str]) -> list[Path]:
@@ -73,7 +73,7 @@ def incarnation(environ: Mapping[str, str]) -> str:
     return f"{environ['SLURM_JOB_ID']}.{environ.get('SLURM_RESTART_COUNT') or 0}"
 
 
-def read_own(environ: Mapping[str, str]) -> list[Stage]:
+def read_own(environ: Mapping[str, str]) -> list[ScriptStage]:
     """Returns the stages that this job, its earlier incarnations and the earlier jobs of its chain have recorded."""
     name = _file_name(environ.get(env.FIRST_JOB, ""), environ)
     record = _newest([directory / name for directory in directories(environ)])
@@ -81,7 +81,7 @@ def read_own(environ: Mapping[str, str]) -> list[Stage]:
     return record.stages if record and (is_continuation or record.start == _start(environ)) else []
 
 
-def write_own(stages: list[Stage], environ: Mapping[str, str]) -> None:
+def write_own(stages: list[ScriptStage], environ: Mapping[str, str]) -> None:
     record = JobRecord(environ.get("SLURM_SUBMIT_DIR", ""), _start(environ), time.time(), stages)
     for directory in directories(environ):
         with contextlib.suppress(OSError):
@@ -94,12 +94,12 @@ def write_own(stages: list[Stage], environ: Mapping[str, str]) -> None:
 
 def write_only_run(folder: Path, environ: Mapping[str, str]) -> None:
     """Records the run of a job whose folder cannot change, because no script computes it."""
-    write_own([Stage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
+    write_own([ScriptStage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
 
 
 def write_submitted(job_id: str, folder: Path, environ: Mapping[str, str]) -> None:
     """Lets commands find a queued run by its job ID. The file has a name of its own, so the job never reads it."""
-    stage = Stage(str(folder), str(folder), str(folder), incarnation="")
+    stage = ScriptStage(str(folder), str(folder), str(folder), incarnation="")
     directory = directories(environ)[0]
     with contextlib.suppress(OSError):
         # Backdated, because the job's own record must win, and may exist already.
@@ -111,7 +111,7 @@ def write_submitted(job_id: str, folder: Path, environ: Mapping[str, str]) -> No
 def add_run(folder: Path, environ: Mapping[str, str]) -> None:
     """Records one more such run, as a job has one for each of its meshes."""
     others = [stage for stage in read_own(environ) if stage.folder != str(folder)]
-    write_own([*others, Stage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
+    write_own([*others, ScriptStage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
 
 
 def find(job_id: str, environ: Mapping[str, str]) -> JobRecord | None:
@@ -150,7 +150,7 @@ def _newest(files: list[Path]) -> JobRecord | None:
         with contextlib.suppress(OSError, private.NotPrivate, ValueError, KeyError, TypeError):
             with private.open_checked(file) as stream:  # a record decides which checkpoints a job loads
                 fields = json.load(stream)
-            stages = [Stage(**stage) for stage in fields["stages"]]
+            stages = [ScriptStage(**stage) for stage in fields["stages"]]
             records.append(JobRecord(fields["submit_dir"], fields["start"], float(fields["t"]), stages))
     return max(records, key=lambda record: record.t, default=None)
 

@@ -41,7 +41,7 @@ MAX_REPLACED = 6
 """The default budgets allow as many attempts without progress, each of which may save the same bad state again."""
 
 
-class Link(NamedTuple):
+class PreservedFile(NamedTuple):
     """One preserved file.
 
     Attributes:
@@ -80,15 +80,15 @@ class Series:
         refresh_names([str(self._list)])
         return self._list.exists()
 
-    def links(self) -> list[Link]:
+    def links(self) -> list[PreservedFile]:
         try:
             lines = read_lines(refreshed(self._list))
         except FileNotFoundError:
             return []
-        return [Link(**{**line, "identity": tuple(line["identity"])}) for line in lines]
+        return [PreservedFile(**{**line, "identity": tuple(line["identity"])}) for line in lines]
 
     def record(self, rank: str, **fields: Any) -> None:
-        """Adds a line with `trained`, and for a written file also `path` and `steps` as in `Link`.
+        """Adds a line with `trained`, and for a written file also `path` and `steps` as in `PreservedFile`.
 
         `trained` says whether the optimizer has stepped.
         """
@@ -118,19 +118,19 @@ class Series:
                 is_linked = can_link and kept_files.link(Path(path), root / name)
                 identity = status.st_ino, status.st_mtime_ns
                 kept = str(root / name)
-                links.append(Link(path, kept, str(root), identity, status.st_size, steps.get(path), is_linked))
+                links.append(PreservedFile(path, kept, str(root), identity, status.st_size, steps.get(path), is_linked))
         # If another node has finished first, its ranks may have deleted files that this one did not see.
         if any(link.steps is not None for link in links) and not self.has_links:
             private.write(self._list, encode_lines(link._asdict() for link in links))
 
-    def add(self, file: Path) -> Link:
+    def add(self, file: Path) -> PreservedFile:
         """Links one file, given by its real path. Only one process may add to a series."""
         private.make_folder(self.folder)
         name = file.relative_to(file.anchor)
         root, is_linked = self._choose_root(file, name)
         status = file.stat()
         identity = status.st_ino, status.st_mtime_ns
-        link = Link(str(file), str(root / name), str(root), identity, status.st_size, None, is_linked)
+        link = PreservedFile(str(file), str(root / name), str(root), identity, status.st_size, None, is_linked)
         append_line(self._list, **link._asdict())
         return link
 
@@ -222,7 +222,7 @@ def _following(known: list[Series], parent: Path) -> Series:
     return Series(parent / str(number))
 
 
-def steps_of(links: list[Link]) -> int:
+def steps_of(links: list[PreservedFile]) -> int:
     return max((link.steps or 0 for link in links), default=0)
 
 

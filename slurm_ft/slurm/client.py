@@ -51,23 +51,23 @@ OUT_OF_SERVICE = re.compile(r"^(down|drain|fail|future|inval|unknown)|\*$", re.I
 """Matches sinfo's states of a node that gets no job until an administrator acts, or until it responds again."""
 
 
-class Choice(NamedTuple):
+class ReaderChoice(NamedTuple):
     """The selected reader and the reason for selecting it."""
 
     reader: SlurmReader
     why: str
 
 
-def choose(commands: Commands) -> Choice:
+def choose(commands: Commands) -> ReaderChoice:
     """Selects pyslurm if it imports and matches the installed Slurm; its struct layouts fit only one release."""
     import importlib.metadata  # slow, and most processes never query Slurm
 
     if commands.cluster:
-        return Choice(CommandReader(commands), "pyslurm can only query the local cluster")
+        return ReaderChoice(CommandReader(commands), "pyslurm can only query the local cluster")
     try:
         pyslurm_version = importlib.metadata.version("pyslurm")
     except importlib.metadata.PackageNotFoundError:
-        return Choice(CommandReader(commands), "pyslurm is not installed")
+        return ReaderChoice(CommandReader(commands), "pyslurm is not installed")
     slurm_version = version(commands.execute("squeue", "--version", clustered=False))
     if slurm_version is None:
         # Do not try the import: pyslurm exits the process if Slurm is not configured.
@@ -78,10 +78,10 @@ def choose(commands: Commands) -> Choice:
         try:
             from slurm_ft.slurm.pyslurm_reader import PyslurmReader
 
-            return Choice(PyslurmReader(), "it matches the installed Slurm")
+            return ReaderChoice(PyslurmReader(), "it matches the installed Slurm")
         except Exception as error:  # a library built for another machine may raise anything
             why = f"pyslurm {pyslurm_version} cannot be imported: {error}"
-    return Choice(CommandReader(commands), why)
+    return ReaderChoice(CommandReader(commands), why)
 
 
 def version(result: CommandResult | Unreachable) -> tuple[int, int] | None:

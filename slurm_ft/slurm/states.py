@@ -13,7 +13,7 @@ import signal
 from collections.abc import Sequence
 
 
-class Phase(enum.Enum):
+class JobPhase(enum.Enum):
     """The stage of a job's life cycle."""
 
     PENDING = "waiting for nodes"
@@ -29,26 +29,26 @@ class SlurmState:
 
     code: str
     name: str
-    phase: Phase
+    phase: JobPhase
     description: str
 
     @property
     def pending(self) -> bool:
-        return self.phase is Phase.PENDING
+        return self.phase is JobPhase.PENDING
 
     @property
     def running(self) -> bool:
-        return self.phase is Phase.RUNNING
+        return self.phase is JobPhase.RUNNING
 
     @property
     def final(self) -> bool:
-        return self.phase is Phase.FINAL
+        return self.phase is JobPhase.FINAL
 
 
-_P = Phase.PENDING
-_R = Phase.RUNNING
-_E = Phase.ENDING
-_F = Phase.FINAL
+_P = JobPhase.PENDING
+_R = JobPhase.RUNNING
+_E = JobPhase.ENDING
+_F = JobPhase.FINAL
 
 STATES = (
     SlurmState("PD", "PENDING", _P, "waiting for nodes"),
@@ -112,7 +112,7 @@ class StateField:
     @property
     def is_ending(self) -> bool:
         """Whether Slurm has begun to kill the job's processes, or has finished that."""
-        return self.state.phase in (Phase.ENDING, Phase.FINAL)
+        return self.state.phase in (JobPhase.ENDING, JobPhase.FINAL)
 
     @property
     def cancelled(self) -> bool:
@@ -134,7 +134,7 @@ def parse_state(text: str) -> StateField:
     name = raw.split(maxsplit=1)[0].upper() if raw else ""
     state = _BY_NAME_OR_CODE.get(name.rstrip("+")) or _resolve_truncated(name)
     if state is None:
-        return StateField(SlurmState("?", "UNKNOWN", Phase.UNKNOWN, f"unknown: {raw}"), raw)
+        return StateField(SlurmState("?", "UNKNOWN", JobPhase.UNKNOWN, f"unknown: {raw}"), raw)
     by = _BY_UID.search(raw)
     return StateField(state, raw, int(by[1]) if by else None)
 
@@ -142,7 +142,7 @@ def parse_state(text: str) -> StateField:
 def parse_states(names: Sequence[str]) -> StateField:
     """Parses the list of base state and flags in --json output. A known flag wins, as in Slurm's text output."""
     fields = [parse_state(name) for name in names if name]
-    known = [field for field in fields if field.state.phase is not Phase.UNKNOWN]
+    known = [field for field in fields if field.state.phase is not JobPhase.UNKNOWN]
     raw = ",".join(names)
     if not known:
         return dataclasses.replace(parse_state(raw), raw=raw)

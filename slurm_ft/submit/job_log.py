@@ -24,7 +24,7 @@ from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import following, status
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.logs import LogTarget
-from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
+from slurm_ft.observe.rank_output import OutputPosition, RankOutput, end_of_output
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
@@ -40,7 +40,7 @@ Output = Literal["", "plain", "labeled", "none"]
 
 
 @dataclass(frozen=True)
-class Settings:
+class LogSettings:
     """What the job log shows, and the files behind the first head's streams ("" for a pipe or a terminal).
 
     Attributes:
@@ -68,8 +68,8 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, ou
     events = sys.stderr.fileno()
     stdout = sys.stdout or sys.stderr  # None if the caller has closed it
     ranks = events if rank and not has_launcher else stdout.fileno()
-    settings = Settings(rank or default, not rank, output != "plain", verbose, _file_of(ranks), _file_of(events))
-    position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else Position()
+    settings = LogSettings(rank or default, not rank, output != "plain", verbose, _file_of(ranks), _file_of(events))
+    position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else OutputPosition()
     # Use separate descriptors, so that a thread stuck in a write does not hold the lock of sys.stderr.
     with _JobLog(paths, settings, position, os.dup(ranks), os.dup(events), is_failover=False).streaming():
         yield
@@ -97,8 +97,8 @@ def _take_over(paths: RunPaths) -> _JobLog | None:
     record = read_json(paths.job_log)
     if record["session"] != session_id(paths.root):
         return None
-    settings = Settings(**record["settings"])
-    position = Position(**record["position"])
+    settings = LogSettings(**record["settings"])
+    position = OutputPosition(**record["position"])
     with contextlib.ExitStack() as files:
         descriptors = []
         for file in (settings.output_file, settings.events_file):
@@ -117,7 +117,13 @@ class _JobLog:
     """One head's writing of the job log. It owns the two descriptors."""
 
     def __init__(
-        self, paths: RunPaths, settings: Settings, position: Position, output: int, events: int, is_failover: bool
+        self,
+        paths: RunPaths,
+        settings: LogSettings,
+        position: OutputPosition,
+        output: int,
+        events: int,
+        is_failover: bool,
     ) -> None:
         self._paths = paths
         self._is_failover = is_failover
@@ -131,7 +137,7 @@ class _JobLog:
         self._recorded: dict[str, Any] = {}
         self._select(settings, position)
 
-    def _select(self, settings: Settings, position: Position) -> None:
+    def _select(self, settings: LogSettings, position: OutputPosition) -> None:
         self._settings = settings
         target = LogTarget.parse(settings.ranks or None)
         self._ranks = RankOutput(self._paths, target, position, settings.labels, is_brief=not settings.verbose)

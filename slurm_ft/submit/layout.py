@@ -59,30 +59,30 @@ class LayoutRequest:
 
 
 @dataclass(frozen=True)
-class Layout:
+class RunLayout:
     replicas: int
     nodes_per_replica: int
     origin: Origin = Origin.GIVEN
 
 
-def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.environ) -> Layout:
+def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.environ) -> RunLayout:
     """Returns the layout that a run starts with. Invalid numbers are left to `RunSpec.validate`."""
     nodes = request.nodes or 1
     if request.nodes_per_replica is not None:
         fitting = max(1, nodes // max(1, request.nodes_per_replica))
-        return Layout(fitting if request.replicas is None else request.replicas, request.nodes_per_replica)
+        return RunLayout(fitting if request.replicas is None else request.replicas, request.nodes_per_replica)
     if request.launch_nodes is not None:
         replicas = 1 if request.replicas is None else request.replicas
         available = nodes // max(1, replicas) if request.nodes else request.launch_nodes
-        return Layout(replicas, max(1, min(request.launch_nodes, available)))
+        return RunLayout(replicas, max(1, min(request.launch_nodes, available)))
     if request.replicas is not None:
-        return Layout(request.replicas, 1)
+        return RunLayout(request.replicas, 1)
     if nodes == 1:
-        return Layout(1, 1)
+        return RunLayout(1, 1)
     origin = _sign_of_replicas(request.command, environ)
     if origin is None and request.has_minimum:
         origin = Origin.MIN_REPLICAS
-    return Layout(1, nodes, Origin.DEFAULT) if origin is None else Layout(nodes, 1, origin)
+    return RunLayout(1, nodes, Origin.DEFAULT) if origin is None else RunLayout(nodes, 1, origin)
 
 
 @dataclass(frozen=True)

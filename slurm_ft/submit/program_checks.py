@@ -24,7 +24,7 @@ from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index
 from slurm_ft.submit.scripts import wrappers
-from slurm_ft.submit.scripts.prologue import Surroundings
+from slurm_ft.submit.scripts.prologue import ScriptSurroundings
 from slurm_ft.submit.scripts.script import DASHES
 from slurm_ft.util.installation import install_hint
 
@@ -52,7 +52,7 @@ def check_here(replica: ReplicaSpec) -> list[str]:
     return _verdict(problems, may_refuse=True)
 
 
-def check_before_queue(command: Sequence[str], surroundings: Surroundings, may_refuse: bool) -> list[str]:
+def check_before_queue(command: Sequence[str], surroundings: ScriptSurroundings, may_refuse: bool) -> list[str]:
     """Checks the program of a job. Returns warnings. With `may_refuse`, raises UsageError if it cannot start."""
     script = script_of(command)
     may_be_created = Path(script).name in surroundings.mentioned

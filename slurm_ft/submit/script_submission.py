@@ -54,7 +54,7 @@ def missing_options(script: Script, warning: int) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Submission:
+class ScriptSubmission:
     """One sbatch call for a user's script.
 
     Attributes:
@@ -89,7 +89,7 @@ class Submission:
         return {env.LINES: shlex.join(self.script.run_args), env.OPTIONS: shlex.join(self.run_args), **signal, **given}
 
 
-def avoiding_bad_nodes(request: Submission, host: HostSpec) -> Submission:
+def avoiding_bad_nodes(request: ScriptSubmission, host: HostSpec) -> ScriptSubmission:
     """Adds an --exclude for the nodes with a bad record, if the settings in `host` ask for it."""
 
     def is_rejected(more: tuple[str, ...]) -> bool:
@@ -102,13 +102,13 @@ def avoiding_bad_nodes(request: Submission, host: HostSpec) -> Submission:
     return replace(request, options=request.options + more)
 
 
-def _sbatch_environment(request: Submission) -> dict[str, str]:
+def _sbatch_environment(request: ScriptSubmission) -> dict[str, str]:
     # Keep SBATCH_* variables, as plain sbatch would. Command-line options override them anyway.
     dropped = {name for name in variables_to_drop(os.environ, request.options) if not name.startswith("SBATCH_")}
     return {name: value for name, value in os.environ.items() if name not in dropped} | request.variables
 
 
-def submit_script(request: Submission) -> SubmittedJob:
+def submit_script(request: ScriptSubmission) -> SubmittedJob:
     """Submits the script and returns its job. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
     environ = _sbatch_environment(request)
     with _submittable_path(request.script) as path:

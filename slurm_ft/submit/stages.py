@@ -26,7 +26,7 @@ from slurm_ft.head.requeue import FINISHED
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder import job_record, lease
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
-from slurm_ft.run_folder.job_record import Stage
+from slurm_ft.run_folder.job_record import ScriptStage
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.world import volatile
 
@@ -38,8 +38,8 @@ OWN_FOLDERS = "give each training its own fixed --run-dir"
 class StageChoice:
     """The job's `stages`, among which `own` is that of this command."""
 
-    stages: list[Stage]
-    own: Stage
+    stages: list[ScriptStage]
+    own: ScriptStage
     warning: str = ""
     may_requeue: bool = True
 
@@ -106,13 +106,13 @@ def stable_words(spec: RunSpec, *context: str) -> list[str]:
     return [volatile.mask(word) for word in (*context, *(arguments or command))]
 
 
-def _describe(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) -> Stage:
+def _describe(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) -> ScriptStage:
     program = volatile.mask(program_of(spec.replica.command))
     words = stable_words(spec, run_dir, os.getcwd())
-    return Stage(asked, asked, asked, job_record.incarnation(environ), program, words)
+    return ScriptStage(asked, asked, asked, job_record.incarnation(environ), program, words)
 
 
-def _is_same_command(earlier: Stage, new: Stage) -> bool:
+def _is_same_command(earlier: ScriptStage, new: ScriptStage) -> bool:
     """Returns whether they differ only in dates, random IDs and the job's ID, however short that is."""
     old_job = re.compile(rf"(?<!\d){re.escape(earlier.incarnation.partition('.')[0])}(?!\d)")
     new_job = new.incarnation.partition(".")[0]
@@ -120,12 +120,12 @@ def _is_same_command(earlier: Stage, new: Stage) -> bool:
     return len(earlier.words) == len(new.words) and all(word in (old, old_job.sub(new_job, old)) for old, word in pairs)
 
 
-def _has_finished(stage: Stage) -> bool:
+def _has_finished(stage: ScriptStage) -> bool:
     claim = lease.newest_if_readable(RunPaths(stage.folder).lease)
     return claim is not None and claim.ended in FINISHED
 
 
-def _has_saved(stage: Stage) -> bool:
+def _has_saved(stage: ScriptStage) -> bool:
     paths = RunPaths(stage.folder)
     spec = previous_spec(paths)
     return spec is not None and bool(recorded_checkpoints(paths) or stored_checkpoints(paths, spec))

@@ -43,7 +43,7 @@ class JobState(str):
         return super().startswith(*arguments) or self.own.startswith(*arguments)
 
 
-class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are skipped by mypy
+class QueueWatcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are skipped by mypy
     """Polls all jobs with one squeue call. submitit's watcher uses sacct, which some sites lack."""
 
     def update(self) -> None:
@@ -71,7 +71,7 @@ class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are s
 class SlurmFTJob(SlurmJob):  # type: ignore[misc]
     """A submitit job that is a slurm-ft run. `run` provides its status, incidents and report."""
 
-    watcher = Watcher(delay_s=60)
+    watcher = QueueWatcher(delay_s=60)
 
     @property
     def run(self) -> Run:

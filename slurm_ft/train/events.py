@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 Subscriber = TypeVar("Subscriber", bound=Callable[..., Any])
 
 
-class Event(Generic[Subscriber]):
+class Publisher(Generic[Subscriber]):
     """Calls its subscribers in the order of their subscription. Any thread may emit it.
 
     `install` applies the patch that emits the event, so an event without subscribers costs nothing. Each subscription

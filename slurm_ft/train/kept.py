@@ -34,7 +34,7 @@ from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.keeping import Kept, Restored, require_unused
 from slurm_ft.train.recovery.loop_recovery import optimizer_settings
-from slurm_ft.train.recovery.memory.snapshot_store import Policy
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.recovery.opening import Given, open_training
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.communication import collectives
@@ -139,7 +139,7 @@ def _modes(mode: str | None, environ: Mapping[str, str]) -> frozenset[str]:
     return env.KEEPER_MODES[chosen]
 
 
-class Setup(NamedTuple):
+class StoreSetup(NamedTuple):
     """What decides the stores of a training. `modes` and `every` are what the user has asked for."""
 
     modes: frozenset[str]
@@ -156,7 +156,7 @@ class Setup(NamedTuple):
     obstacle: str  # why the keeper cannot hold the state
 
 
-def choose_stores(setup: Setup) -> tuple[frozenset[str], bool, Policy]:
+def choose_stores(setup: StoreSetup) -> tuple[frozenset[str], bool, SnapshotPolicy]:
     """Returns the keeper's modes, whether there are just-in-time checkpoints, and how snapshots are taken."""
     # A single rank has no survivors, but can write its state after an exception, at a stop and at the end.
     writes_alone = setup.group_size == 1 and not setup.modes and not setup.has_imported_torchft
@@ -177,7 +177,7 @@ def choose_stores(setup: Setup) -> tuple[frozenset[str], bool, Policy]:
     default_every = 1 if is_requested and is_only_store and has_group else None
     # Other ranks may be independent of each other, or make different numbers of updates.
     can_meet = has_group and (setup.ranks == 1 or setup.is_sharded or setup.uses_torchft)
-    return modes, has_jit, Policy(setup.every or default_every, is_requested, can_meet)
+    return modes, has_jit, SnapshotPolicy(setup.every or default_every, is_requested, can_meet)
 
 
 def _create(
@@ -197,7 +197,7 @@ def _create(
     wrappers = parallelism.replicating_wrappers(sources) if is_journaled and LIVE not in modes else None
     uses_deepspeed = parallelism.uses_deepspeed(sources)
     why = parallelism.unsupported(sources) if uses_deepspeed and (modes or needs_keeper) else ""
-    setup = Setup(
+    setup = StoreSetup(
         modes=modes,
         every=every,
         ranks=int(environ.get("WORLD_SIZE", "1")),

@@ -19,13 +19,13 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.placement import allocation_placement
 from slurm_ft.train.patches.versions import find_version
 from slurm_ft.training_check import parts, report
-from slurm_ft.training_check.launch import PLAIN, Launcher, Outcome, StuckRun
-from slurm_ft.training_check.parts import Node, Obstacle, Part, Plan, Site
-from slurm_ft.training_check.verdict import Problem, Result, judge
+from slurm_ft.training_check.launch import PLAIN, ScriptOutcome, ScriptRunner, StuckRun
+from slurm_ft.training_check.parts import CheckPart, CheckSite, PartObstacle, PartPlan, SurveyedNode
+from slurm_ft.training_check.verdict import Result, TrainingProblem, judge
 
 
 @dataclass(frozen=True)
-class Request:
+class CheckRequest:
     """What the user has asked for.
 
     Attributes:
@@ -37,7 +37,7 @@ class Request:
         container_runtime: Its runtime, or "" for the default.
     """
 
-    launcher: Launcher
+    launcher: ScriptRunner
     parent: Path
     is_in_job: bool
     gpus: int | None = None
@@ -48,7 +48,7 @@ class Request:
 class TrainingCheck:
     """Its run folders are in `folder`. `close` deletes them, unless their logs explain a failure."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: CheckRequest) -> None:
         """Raises SlurmFTError if it cannot run here."""
         self._request = request
         self._nodes = len(allocation_placement(os.environ).hosts) if self._request.is_in_job else 1
@@ -69,13 +69,15 @@ class TrainingCheck:
             shutil.rmtree(self.folder, ignore_errors=True)
         return self._has_logs
 
-    def survey(self) -> Site:
+    def survey(self) -> CheckSite:
         """Raises RunFailed if torch does not run on all nodes, or lacks GPUs that the job has."""
         cluster = "slurm" if self._request.is_in_job else "local"
         options = (*parts.layout(cluster, 1, self._nodes, 1), *PLAIN)
         outcome = self._run("survey", options, "survey.py")
-        names = {each.name for each in dataclasses.fields(Node)}
-        nodes = [Node(**{k: v for k, v in each.data.items() if k in names}) for each in outcome.recorded("node")]
+        names = {each.name for each in dataclasses.fields(SurveyedNode)}
+        nodes = [
+            SurveyedNode(**{k: v for k, v in each.data.items() if k in names}) for each in outcome.recorded("node")
+        ]
         if outcome.error or len(nodes) < self._nodes:
             self._has_logs = bool(outcome.logged(Kind.RANKS_STARTED))
             raise RunFailed(
@@ -85,7 +87,7 @@ class TrainingCheck:
             )
         node = min(nodes, key=lambda each: each.gpus)
         is_on_node = not self._request.is_in_job or "SLURMD_NODENAME" in os.environ  # salloc may stay on the login node
-        return Site(
+        return CheckSite(
             cluster=cluster,
             nodes=self._nodes,
             node=node,
@@ -94,7 +96,7 @@ class TrainingCheck:
             has_lighthouse=find_version("torchft") is not None,
         )
 
-    def _gpus_to_use(self, node: Node, nodes: list[Node]) -> int:
+    def _gpus_to_use(self, node: SurveyedNode, nodes: list[SurveyedNode]) -> int:
         """A check that quietly used fewer GPUs than the job has would pass, and prove too little."""
         expected = self._request.gpus
         if expected is None:
@@ -106,7 +108,7 @@ class TrainingCheck:
             )
         return expected
 
-    def describe(self, site: Site) -> dict[str, str]:
+    def describe(self, site: CheckSite) -> dict[str, str]:
         try:
             slurm = "{}.{:02}".format(*SlurmClient().version()) if self._request.is_in_job else ""
         except SlurmFTError:
@@ -119,35 +121,35 @@ class TrainingCheck:
         private = [*folders, self._request.image, python if "/" in python else ""]
         return report.redact(text, [path for path in private if path != "/"])
 
-    def results(self, selected: Iterable[Part], site: Site) -> Iterator[Result]:
+    def results(self, selected: Iterable[CheckPart], site: CheckSite) -> Iterator[Result]:
         """Skips the remaining parts once it is clear that each would only wait for its timeout."""
-        blocker: Obstacle | None = None
+        blocker: PartObstacle | None = None
         for part in selected:
             obstacle = blocker or parts.obstacle(part, site)
             result = Result(part.name, part.title, obstacle) if obstacle else self._check(part, parts.plan(part, site))
             kinds = {problem.kind for problem in result.problems}
             if "stuck" in kinds or (part.name == "ddp" and not kinds.isdisjoint({"plain", "run"})):
-                blocker = Obstacle(f"{part.name} has failed", "fix that first, or select this part with --only")
+                blocker = PartObstacle(f"{part.name} has failed", "fix that first, or select this part with --only")
             self._has_logs |= bool(result.problems)
             result.fallbacks = [self._redact(text) for text in result.fallbacks]
-            result.problems = [Problem(kind, self._redact(text)) for kind, text in result.problems]
+            result.problems = [TrainingProblem(kind, self._redact(text)) for kind, text in result.problems]
             yield result
 
-    def _check(self, part: Part, plan: Plan) -> Result:
+    def _check(self, part: CheckPart, plan: PartPlan) -> Result:
         """Another program can slow one training down, so that problem counts only if it comes twice."""
         try:
             result = self._compare(part, plan, part.name)
             is_only_slow = [problem.kind for problem in result.problems] == ["speed"]
             return self._compare(part, plan, f"{part.name}-again") if is_only_slow else result
         except StuckRun as error:
-            return Result(part.name, part.title, problems=[Problem("stuck", error.message)])
+            return Result(part.name, part.title, problems=[TrainingProblem("stuck", error.message)])
 
-    def _compare(self, part: Part, plan: Plan, name: str) -> Result:
+    def _compare(self, part: CheckPart, plan: PartPlan, name: str) -> Result:
         result = Result(part.name, part.title)
         faultless = {**plan.task, "is_protected": False, "kills": [], "abort_step": 0}
         plain = self._run(f"{name}-plain", plan.plain_options, part.script, json.dumps(faultless))
         if plain.error:
-            result.problems.append(Problem("plain", f"the training fails without slurm-ft: {plain.error}"))
+            result.problems.append(TrainingProblem("plain", f"the training fails without slurm-ft: {plain.error}"))
             return result
         protected = self._run(
             name, plan.protected_options, part.script, json.dumps({**plan.task, "is_protected": True})
@@ -155,7 +157,7 @@ class TrainingCheck:
         judge(result, plan, plain, protected)
         return result
 
-    def _run(self, name: str, options: tuple[str, ...], script: str, *arguments: str) -> Outcome:
+    def _run(self, name: str, options: tuple[str, ...], script: str, *arguments: str) -> ScriptOutcome:
         folder = self.folder / name
         try:
             outcome = self._request.launcher.run(folder, options, script, *arguments)

@@ -44,7 +44,7 @@ class StuckRun(RunFailed):
     """A run does not end, so nothing else may start on its GPUs."""
 
 
-class Record(NamedTuple):
+class ScriptRecord(NamedTuple):
     """A line that a script has written, and the rank that has written it."""
 
     replica: int
@@ -54,15 +54,15 @@ class Record(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ScriptOutcome:
     """What a run has left. `error` is why it has failed, or ""."""
 
     error: str
     events: Sequence[Event] = ()
-    records: Sequence[Record] = ()
+    records: Sequence[ScriptRecord] = ()
     notices: Sequence[str] = ()
 
-    def recorded(self, kind: str) -> list[Record]:
+    def recorded(self, kind: str) -> list[ScriptRecord]:
         """Returns the records in the order of replicas, attempts and ranks."""
         return [each for each in self.records if each.data["kind"] == kind]
 
@@ -71,14 +71,14 @@ class Outcome:
 
 
 @dataclass(frozen=True)
-class Launcher:
+class ScriptRunner:
     """Runs scripts in `python`, each within `timeout` seconds. `options` are the user's, for `slurm-ft run`."""
 
     python: str
     options: Sequence[str]
     timeout: float
 
-    def run(self, folder: Path, options: Sequence[str], script: str, *arguments: str) -> Outcome:
+    def run(self, folder: Path, options: Sequence[str], script: str, *arguments: str) -> ScriptOutcome:
         """Raises StuckRun."""
         command = [self.python, str(PROGRAMS / script), *arguments]
         argv = [*RUN, f"--run-dir={folder}", *OPTIONS, *self.options, *options, "--", *command]
@@ -106,7 +106,7 @@ class Launcher:
             error = f"it has not ended within {self.timeout:g} s"
         elif code:
             error = _cause(events, log) or f"it has ended with exit code {code}"
-        return Outcome(error, events, _records(paths), _notices(paths))
+        return ScriptOutcome(error, events, _records(paths), _notices(paths))
 
 
 def _environment() -> dict[str, str]:
@@ -153,12 +153,14 @@ def _describe_crash(failure: Mapping[str, Any]) -> str:
     return what if exception[:40] in what else f"{what}: {exception}"
 
 
-def _records(paths: RunPaths) -> list[Record]:
+def _records(paths: RunPaths) -> list[ScriptRecord]:
     records = []
     for log in paths.root.glob("replicas/*/attempt_*/*.log"):
         if log.stem.isdigit():
             origin = int(log.parents[1].name), int(log.parent.name.removeprefix("attempt_")), int(log.stem)
-            records += [Record(*origin, json.loads(line)) for line in RECORD.findall(log.read_text(errors="replace"))]
+            records += [
+                ScriptRecord(*origin, json.loads(line)) for line in RECORD.findall(log.read_text(errors="replace"))
+            ]
     return sorted(records, key=lambda each: each[:3])
 
 

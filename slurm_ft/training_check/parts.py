@@ -30,7 +30,7 @@ MAX_SHARDS = 16
 """With more ranks the model stops growing, because each step gathers all of it."""
 
 
-class Store(Enum):
+class ExpectedStore(Enum):
     """Where a restarted rank must find the state."""
 
     SURVIVORS = auto()
@@ -40,13 +40,13 @@ class Store(Enum):
 
 
 @dataclass(frozen=True)
-class Part:
+class CheckPart:
     """`needs` are packages, and wrappers in torch.distributed.fsdp."""
 
     name: str
     title: str
     script: str
-    store: Store
+    store: ExpectedStore
     needs: tuple[str, ...] = ()
     needs_gpu: bool = False
 
@@ -54,19 +54,23 @@ class Part:
 PARTS = {
     part.name: part
     for part in (
-        Part("ddp", "DDP", "with_keep.py", Store.SURVIVORS),
-        Part("fsdp1", "FSDP1", "with_keep.py", Store.EVERY_STEP, ("FullyShardedDataParallel",)),
-        Part("fsdp2", "FSDP2", "with_keep.py", Store.SPACED_SNAPSHOTS, ("fully_shard",)),
-        Part("offload", "FSDP2 with CPU offload", "with_keep.py", Store.SPACED_SNAPSHOTS, ("fully_shard",), True),
-        Part("replicas", "two torchft replicas", "with_replicas.py", Store.OTHER_REPLICA, ("torchft",)),
-        Part("trainer", "Trainer with DDP", "with_trainer.py", Store.SURVIVORS, ("transformers", "accelerate")),
-        Part("zero", "DeepSpeed ZeRO-2", "with_keep.py", Store.SPACED_SNAPSHOTS, ("deepspeed",), True),
+        CheckPart("ddp", "DDP", "with_keep.py", ExpectedStore.SURVIVORS),
+        CheckPart("fsdp1", "FSDP1", "with_keep.py", ExpectedStore.EVERY_STEP, ("FullyShardedDataParallel",)),
+        CheckPart("fsdp2", "FSDP2", "with_keep.py", ExpectedStore.SPACED_SNAPSHOTS, ("fully_shard",)),
+        CheckPart(
+            "offload", "FSDP2 with CPU offload", "with_keep.py", ExpectedStore.SPACED_SNAPSHOTS, ("fully_shard",), True
+        ),
+        CheckPart("replicas", "two torchft replicas", "with_replicas.py", ExpectedStore.OTHER_REPLICA, ("torchft",)),
+        CheckPart(
+            "trainer", "Trainer with DDP", "with_trainer.py", ExpectedStore.SURVIVORS, ("transformers", "accelerate")
+        ),
+        CheckPart("zero", "DeepSpeed ZeRO-2", "with_keep.py", ExpectedStore.SPACED_SNAPSHOTS, ("deepspeed",), True),
     )
 }
 
 
 @dataclass(frozen=True)
-class Node:
+class SurveyedNode:
     """What programs/survey.py has found on a node."""
 
     versions: Mapping[str, str] = field(default_factory=dict)
@@ -82,7 +86,7 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Site:
+class CheckSite:
     """Where the check trains.
 
     Attributes:
@@ -96,7 +100,7 @@ class Site:
 
     cluster: str
     nodes: int
-    node: Node
+    node: SurveyedNode
     gpus: int
     can_run_locally: bool = True
     has_lighthouse: bool = True
@@ -112,10 +116,10 @@ class Site:
 
 
 @dataclass(frozen=True)
-class Plan:
+class PartPlan:
     """Both trainings of a part: their options for `slurm-ft run`, and the fields of programs/workload.py's `Task`."""
 
-    store: Store
+    store: ExpectedStore
     plain_options: tuple[str, ...]
     protected_options: tuple[str, ...]
     task: Mapping[str, Any]
@@ -123,40 +127,40 @@ class Plan:
     note: str = ""
 
 
-class Obstacle(NamedTuple):
+class PartObstacle(NamedTuple):
     reason: str
     remedy: str
 
 
-def obstacle(part: Part, site: Site) -> Obstacle | None:
+def obstacle(part: CheckPart, site: CheckSite) -> PartObstacle | None:
     """Returns why the part cannot run here."""
     if is_old_torch(site.node.versions["torch"]):
-        return Obstacle("this torch is too old for slurm-ft to save a state", "use torch 2.6 or newer")
+        return PartObstacle("this torch is too old for slurm-ft to save a state", "use torch 2.6 or newer")
     if missing := [name for name in part.needs if name not in (*site.node.versions, *site.node.wrappers)]:
-        return Obstacle(f"the ranks' Python has no {missing[0]}", "if you use it, run the check in its environment")
+        return PartObstacle(f"the ranks' Python has no {missing[0]}", "if you use it, run the check in its environment")
     needs_gpu = part.needs_gpu or ("fully_shard" in part.needs and not site.node.has_cpu_events)
     if needs_gpu and not site.gpus:
-        return Obstacle("it needs a GPU", "run the check in a job with GPUs")
-    if part.store is not Store.OTHER_REPLICA:
+        return PartObstacle("it needs a GPU", "run the check in a job with GPUs")
+    if part.store is not ExpectedStore.OTHER_REPLICA:
         return None
     if not site.has_lighthouse:
-        return Obstacle("the Lighthouse needs torchft beside slurm-ft", "install slurm-ft with the extra [torchft]")
+        return PartObstacle("the Lighthouse needs torchft beside slurm-ft", "install slurm-ft with the extra [torchft]")
     if site.ranks < 2:
-        return Obstacle("it needs two GPUs", "run the check in a job with more GPUs")
+        return PartObstacle("it needs two GPUs", "run the check in a job with more GPUs")
     if site.nodes < 2 and not site.can_run_locally:
-        return Obstacle("the replicas cannot share a node here", "run the check in a job with two nodes")
+        return PartObstacle("the replicas cannot share a node here", "run the check in a job with two nodes")
     return None
 
 
-def plan(part: Part, site: Site) -> Plan:
+def plan(part: CheckPart, site: CheckSite) -> PartPlan:
     store, note = _store(part, site)
     state_bytes = STATE_BYTES if site.gpus and site.node.is_fast else SMALL_STATE_BYTES
-    is_sharded = part.store in (Store.SPACED_SNAPSHOTS, Store.EVERY_STEP)
+    is_sharded = part.store in (ExpectedStore.SPACED_SNAPSHOTS, ExpectedStore.EVERY_STEP)
     shards = min(site.ranks, MAX_SHARDS) if is_sharded else 1
     timed_steps = MIN_TIMED_STEPS
-    if store is Store.SPACED_SNAPSHOTS:  # the first one must be complete before the kill
+    if store is ExpectedStore.SPACED_SNAPSHOTS:  # the first one must be complete before the kill
         timed_steps += math.ceil(2 * PAUSE_FACTOR * state_bytes / ASSUMED_BYTES_PER_SECOND / BUSY_SECONDS)
-    abort_step = timed_steps + 1 if store is Store.OTHER_REPLICA else 0
+    abort_step = timed_steps + 1 if store is ExpectedStore.OTHER_REPLICA else 0
     kills = [(abort_step + STEPS_AFTER_FAULT if abort_step else timed_steps + 1, "backward")]
     if part.name == "ddp":  # the survivors then wait in the broadcast of the buffers, and not for the gradients
         kills.append((kills[0][0] + STEPS_AFTER_FAULT, "forward"))
@@ -170,29 +174,29 @@ def plan(part: Part, site: Site) -> Plan:
         "spin_rate": site.node.spin_rate if site.gpus else 0,
         "kills": kills,
         "abort_step": abort_step,
-        "shares_node": store is Store.OTHER_REPLICA and site.nodes == 1,
+        "shares_node": store is ExpectedStore.OTHER_REPLICA and site.nodes == 1,
     }
     plain, protected = _layouts(store, site)
-    if store is Store.EVERY_STEP:
+    if store is ExpectedStore.EVERY_STEP:
         protected += ("--keeper=snapshot", f"--copies={min(2, site.nodes)}")
     budget = (f"--restarts-in-place={len(kills)}", "--restarts-by-step=1")
     rank_bytes = state_bytes * shards / site.ranks if is_sharded else state_bytes
-    return Plan(store, (*plain, *PLAIN), (*protected, *budget), task, rank_bytes, note)
+    return PartPlan(store, (*plain, *PLAIN), (*protected, *budget), task, rank_bytes, note)
 
 
-def _store(part: Part, site: Site) -> tuple[Store, str]:
+def _store(part: CheckPart, site: CheckSite) -> tuple[ExpectedStore, str]:
     """Returns the store, and why it is not the default one."""
-    if site.ranks == 1 and part.store is not Store.EVERY_STEP:
-        return Store.EVERY_STEP, "one rank has no survivor, so this ran with --keeper snapshot"
-    if site.gpus and site.node.is_integrated and part.store is Store.SPACED_SNAPSHOTS:
-        return Store.EVERY_STEP, "this GPU gets no snapshots by default, so this ran with --keeper snapshot"
+    if site.ranks == 1 and part.store is not ExpectedStore.EVERY_STEP:
+        return ExpectedStore.EVERY_STEP, "one rank has no survivor, so this ran with --keeper snapshot"
+    if site.gpus and site.node.is_integrated and part.store is ExpectedStore.SPACED_SNAPSHOTS:
+        return ExpectedStore.EVERY_STEP, "this GPU gets no snapshots by default, so this ran with --keeper snapshot"
     return part.store, ""
 
 
-def _layouts(store: Store, site: Site) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _layouts(store: ExpectedStore, site: CheckSite) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Returns the options of the plain and of the protected training, which have the same ranks."""
     ranks = site.ranks_per_node
-    if store is not Store.OTHER_REPLICA:
+    if store is not ExpectedStore.OTHER_REPLICA:
         whole = layout(site.cluster, 1, site.nodes, ranks)
         return whole, whole
     both = ("--min-replicas=2",)  # otherwise the survivor could finish before the other replica is back

@@ -11,7 +11,7 @@ from typing import Any
 
 import slurm_ft
 from slurm_ft.observe.text import plural
-from slurm_ft.training_check.parts import Site
+from slurm_ft.training_check.parts import CheckSite
 from slurm_ft.training_check.verdict import Result
 from slurm_ft.util.units import format_bytes
 
@@ -31,7 +31,7 @@ def redact(text: str, private: Sequence[str] = ()) -> str:
     return text
 
 
-def describe_site(site: Site, slurm_version: str, container: str) -> dict[str, str]:
+def describe_site(site: CheckSite, slurm_version: str, container: str) -> dict[str, str]:
     node = site.node
     devices = f"{site.gpus} x {node.gpu_name}" if site.gpus else "CPUs only"
     versions = {"slurm-ft": slurm_ft.__version__, "Slurm": slurm_version, **node.versions}

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from slurm_ft.core.events import Kind
 from slurm_ft.core.protection import lines_of
 from slurm_ft.observe.text import plural
-from slurm_ft.training_check.launch import STUCK_HINT, Outcome
-from slurm_ft.training_check.parts import Obstacle, Plan, Store
+from slurm_ft.training_check.launch import STUCK_HINT, ScriptOutcome
+from slurm_ft.training_check.parts import ExpectedStore, PartObstacle, PartPlan
 
 WARMUP_STEPS = 5
 """These steps also load kernels, connect the ranks and allocate memory."""
@@ -39,7 +39,7 @@ REMEDIES = {
 }
 
 
-class Problem(NamedTuple):
+class TrainingProblem(NamedTuple):
     """`kind` is a key of REMEDIES."""
 
     kind: str
@@ -52,9 +52,9 @@ class Result:
 
     name: str
     title: str
-    obstacle: Obstacle | None = None
+    obstacle: PartObstacle | None = None
     figures: dict[str, Any] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[TrainingProblem] = field(default_factory=list)
     fallbacks: list[str] = field(default_factory=list)
 
     @property
@@ -68,68 +68,78 @@ class Result:
         return REMEDIES[self.problems[0].kind] if self.problems else ""
 
 
-def judge(result: Result, plan: Plan, plain: Outcome, protected: Outcome) -> None:
+def judge(result: Result, plan: PartPlan, plain: ScriptOutcome, protected: ScriptOutcome) -> None:
     """Fills in the result. The plain training has succeeded."""
     result.fallbacks = list(filter(None, (plan.note, *protected.notices, *_detours(plan, protected))))
     if protected.error:
-        result.problems.append(Problem("run", f"the training fails under slurm-ft: {protected.error}"))
+        result.problems.append(TrainingProblem("run", f"the training fails under slurm-ft: {protected.error}"))
         return
     if plan.task["timed_steps"] not in _first_updates(protected):
         failures = [str(event.data["what"]) for event in protected.logged(Kind.RANK_FAILED)] or ["see the logs"]
-        result.problems.append(Problem("run", f"the training has restarted before the kill: {failures[0]}"))
+        result.problems.append(TrainingProblem("run", f"the training has restarted before the kill: {failures[0]}"))
         return
     result.figures = _speed(plan, plain, protected) | _recovery(plan, protected) | _memory(plan, protected)
     result.figures |= _weights(plan, plain, protected)
     result.problems += _problems(plan, protected, result.figures)
     slowdown = result.figures["step_seconds"] / result.figures["plain_step_seconds"]
-    if slowdown > MAX_SLOWDOWN and plan.store is Store.EVERY_STEP:  # whoever asks for these accepts the wait
+    if slowdown > MAX_SLOWDOWN and plan.store is ExpectedStore.EVERY_STEP:  # whoever asks for these accepts the wait
         result.fallbacks.append("a snapshot takes longer than these steps, so the training waits for it")
-    elif slowdown > MAX_SLOWDOWN and plan.store is not Store.OTHER_REPLICA:  # a quorum takes its time in any step
-        culprit = "snapshots block the training" if plan.store is Store.SPACED_SNAPSHOTS else "slurm-ft is too slow"
-        result.problems.append(Problem("speed", f"{culprit}: a step takes {slowdown:.2f} times as long"))
+    elif (
+        slowdown > MAX_SLOWDOWN and plan.store is not ExpectedStore.OTHER_REPLICA
+    ):  # a quorum takes its time in any step
+        culprit = (
+            "snapshots block the training" if plan.store is ExpectedStore.SPACED_SNAPSHOTS else "slurm-ft is too slow"
+        )
+        result.problems.append(TrainingProblem("speed", f"{culprit}: a step takes {slowdown:.2f} times as long"))
 
 
-def _problems(plan: Plan, protected: Outcome, figures: dict[str, Any]) -> Iterator[Problem]:
+def _problems(plan: PartPlan, protected: ScriptOutcome, figures: dict[str, Any]) -> Iterator[TrainingProblem]:
     kills = len(plan.task["kills"])
-    replicas = 2 if plan.store is Store.OTHER_REPLICA else 1
+    replicas = 2 if plan.store is ExpectedStore.OTHER_REPLICA else 1
     restarts = len(protected.logged(Kind.RANKS_STARTED)) - replicas
     if restarts != kills or len(figures["recovery_seconds"]) != kills:
-        yield Problem("fault", f"the ranks have restarted {plural(restarts, 'time')} for {plural(kills, 'kill')}")
+        yield TrainingProblem(
+            "fault", f"the ranks have restarted {plural(restarts, 'time')} for {plural(kills, 'kill')}"
+        )
     if plan.task["abort_step"] and not figures["has_survived_abort"]:
-        yield Problem("fault", "the aborted all-reduce has not failed")
+        yield TrainingProblem("fault", "the aborted all-reduce has not failed")
     difference = figures["weight_difference"]
     if difference is None:
-        yield Problem("weights", "the final weights of a rank are missing or not finite")
+        yield TrainingProblem("weights", "the final weights of a rank are missing or not finite")
     elif difference > MAX_DIFFERENCE:
-        yield Problem("weights", f"the weights differ from the plain training's by {difference:.2g} updates")
+        yield TrainingProblem("weights", f"the weights differ from the plain training's by {difference:.2g} updates")
     if not figures["are_buffers_equal"]:
-        yield Problem("weights", "the buffers differ from the plain training's")
+        yield TrainingProblem("weights", "the buffers differ from the plain training's")
     repeated = max(figures["repeated_updates"], default=0)
-    allowed = {Store.EVERY_STEP: 1, Store.SPACED_SNAPSHOTS: plan.task["timed_steps"] - 1}.get(plan.store, 0)
+    allowed = {ExpectedStore.EVERY_STEP: 1, ExpectedStore.SPACED_SNAPSHOTS: plan.task["timed_steps"] - 1}.get(
+        plan.store, 0
+    )
     if repeated > allowed:
         statements = protected.logged(Kind.PROTECTION)
         causes = [each.data["advice"][0] for each in statements if not each.data["protected"] and each.data["advice"]]
         cause = f": {causes[0]}" if causes else ""
-        yield Problem("loss", f"a kill has cost {plural(repeated, 'update')}, but may cost at most {allowed}{cause}")
+        yield TrainingProblem(
+            "loss", f"a kill has cost {plural(repeated, 'update')}, but may cost at most {allowed}{cause}"
+        )
 
 
-def _detours(plan: Plan, protected: Outcome) -> Iterator[str]:
+def _detours(plan: PartPlan, protected: ScriptOutcome) -> Iterator[str]:
     """Yields the fallbacks that only the controller knows."""
     if any(event.data["step"] > 1 for event in protected.logged(Kind.STEP_LAUNCHED)):
         yield "a restart has needed a new job step"
-    if plan.store is Store.SURVIVORS:
+    if plan.store is ExpectedStore.SURVIVORS:
         ends = protected.logged(Kind.JIT_ENDED)
         if not all(event.data.get("complete") for event in ends):
             yield "a just-in-time checkpoint was incomplete"
 
 
-def _first_updates(outcome: Outcome) -> dict[int, float]:
+def _first_updates(outcome: ScriptOutcome) -> dict[int, float]:
     """Returns the time of each update in the first attempt."""
     return {each.data["step"]: each.data["time"] for each in outcome.recorded("update") if each.attempt == 1}
 
 
-def _speed(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
-    def mean_step(outcome: Outcome) -> float:
+def _speed(plan: PartPlan, plain: ScriptOutcome, protected: ScriptOutcome) -> dict[str, Any]:
+    def mean_step(outcome: ScriptOutcome) -> float:
         """A median would miss the few steps that wait for a snapshot."""
         times = _first_updates(outcome)
         last: int = plan.task["timed_steps"]
@@ -138,7 +148,7 @@ def _speed(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
     return {"step_seconds": mean_step(protected), "plain_step_seconds": mean_step(plain)}
 
 
-def _recovery(plan: Plan, protected: Outcome) -> dict[str, Any]:
+def _recovery(plan: PartPlan, protected: ScriptOutcome) -> dict[str, Any]:
     """The killed rank writes all of these records, so they share one clock."""
     seconds = []
     repeated = []
@@ -151,7 +161,7 @@ def _recovery(plan: Plan, protected: Outcome) -> dict[str, Any]:
     return {"recovery_seconds": seconds, "repeated_updates": repeated, "has_survived_abort": has_survived_abort}
 
 
-def _memory(plan: Plan, protected: Outcome) -> dict[str, Any]:
+def _memory(plan: PartPlan, protected: ScriptOutcome) -> dict[str, Any]:
     """Returns the least that any rank had left before the kill, and how often snapshots are promised."""
     figures: dict[str, Any] = {"state_bytes": round(plan.state_bytes)}
     for place in ("host", "gpu"):
@@ -165,7 +175,7 @@ def _memory(plan: Plan, protected: Outcome) -> dict[str, Any]:
     return figures
 
 
-def _weights(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
+def _weights(plan: PartPlan, plain: ScriptOutcome, protected: ScriptOutcome) -> dict[str, Any]:
     """The difference is that of the worst rank, in units of the plain training's last update. It is 0 if bitwise."""
     steps = plan.task["steps"]
     expected = _weights_by_rank(plain, steps)
@@ -185,7 +195,7 @@ def _weights(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
     }
 
 
-def _weights_by_rank(outcome: Outcome, step: int) -> list[dict[str, Any]]:
+def _weights_by_rank(outcome: ScriptOutcome, step: int) -> list[dict[str, Any]]:
     records = [each for each in outcome.recorded("weights") if each.data["step"] == step]
     newest = {(each.replica, each.rank): each.data for each in records}
     return [newest[key] for key in sorted(newest)]

@@ -170,7 +170,7 @@ ENVELOPE_BYTES = 1024
 
 
 class Server(Generic[Incoming, Outgoing]):
-    """The controller's end of the channel. Each peer is addressed by the `identity` of its `Client`."""
+    """The controller's end of the channel. Each peer is addressed by the `identity` of its `ChannelClient`."""
 
     def __init__(self, paths: RunPaths, host: str, epoch: int = 0) -> None:
         """Listens on `host`, reusing the previous controller's port if it is free.
@@ -268,7 +268,7 @@ def agent_socket(context: zmq.Context[Any], keys: Keys, identity: bytes, endpoin
     return socket
 
 
-class Client(Generic[Incoming, Outgoing]):
+class ChannelClient(Generic[Incoming, Outgoing]):
     """An agent's end of the channel."""
 
     def __init__(self, paths: RunPaths, identity: bytes) -> None:
@@ -358,4 +358,4 @@ class Client(Generic[Incoming, Outgoing]):
         self._context.term()
 
 
-AgentClient = Client[Command, AgentMessage]
+AgentClient = ChannelClient[Command, AgentMessage]

@@ -88,7 +88,7 @@ class PeerGone(TransportError):
         self.waited = waited
 
 
-class Refused(TransportError):
+class PeerRefused(TransportError):
     """The peer lacks the run's key or the requested state. A retry would fail in the same way."""
 
 
@@ -166,13 +166,13 @@ class Connection:
     def receive_message(self) -> dict[str, Any]:
         (length,) = LENGTH.unpack(self.receive(LENGTH.size))
         if length > MESSAGE_LIMIT:
-            raise Refused(f"the peer announces a message of {length} bytes")
+            raise PeerRefused(f"the peer announces a message of {length} bytes")
         try:
             message = json.loads(self.receive(length))
         except ValueError:
-            raise Refused("the peer's message is malformed") from None
+            raise PeerRefused("the peer's message is malformed") from None
         if not isinstance(message, dict):
-            raise Refused("the peer's message is malformed")
+            raise PeerRefused("the peer's message is malformed")
         return message
 
     def close(self) -> None:
@@ -193,20 +193,20 @@ def _proof(key: bytes, role: bytes, nonces: bytes) -> bytes:
 
 
 def server_handshake(connection: Connection, key: bytes) -> None:
-    """Authenticates an accepted connection. Raises Refused if the peer lacks the key."""
+    """Authenticates an accepted connection. Raises PeerRefused if the peer lacks the key."""
     nonce = secrets.token_bytes(NONCE)
     connection.send([HELLO, nonce])
     peer_nonce = connection.receive(NONCE)
     proof = connection.receive(PROOF)
     if not hmac.compare_digest(proof, _proof(key, b"receiver", nonce + peer_nonce)):
-        raise Refused("a peer without the run's key asked for the weights")
+        raise PeerRefused("a peer without the run's key asked for the weights")
     connection.send([_proof(key, b"donor", nonce + peer_nonce)])
 
 
 def client_handshake(connection: Connection, key: bytes) -> None:
-    """Authenticates an outgoing connection. Raises Refused for a wrong server, or PeerGone if it disconnects."""
+    """Authenticates an outgoing connection. Raises PeerRefused for a wrong server, or PeerGone if it disconnects."""
     if connection.receive(len(HELLO)) != HELLO:
-        raise Refused("the peer does not use the slurm-ft transport protocol")
+        raise PeerRefused("the peer does not use the slurm-ft transport protocol")
     peer_nonce = connection.receive(NONCE)
     nonce = secrets.token_bytes(NONCE)
     connection.send([nonce, _proof(key, b"receiver", peer_nonce + nonce)])
@@ -215,4 +215,4 @@ def client_handshake(connection: Connection, key: bytes) -> None:
     except PeerGone as error:
         raise PeerGone(f"{error} in the handshake: the peer is exiting or has a different secret") from None
     if not hmac.compare_digest(proof, _proof(key, b"donor", peer_nonce + nonce)):
-        raise Refused("the peer does not hold the run's key")
+        raise PeerRefused("the peer does not hold the run's key")

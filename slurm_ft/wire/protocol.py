@@ -252,7 +252,7 @@ class RankFailed(_RankReport):
 
 
 class Positions(_Report):
-    """Where a node's ranks are in an attempt that hangs. See `core.hang_suspects.Position`."""
+    """Where a node's ranks are in an attempt that hangs. See `core.hang_suspects.RankPosition`."""
 
     type: Literal["positions"]
     attempt: int
@@ -429,7 +429,7 @@ class RankActivity(_Message):
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
-    protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
+    protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.StateDescription`s
     replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
     works: NotRequired[bool]  # since an `Ack` with `finishing`: a rank does I/O, or computes outside of a collective

@@ -109,7 +109,7 @@ class PatchWarning(_Packet):
 
 
 class Protection(_Packet):
-    states: list[dict[str, Any]]  # `core.protection.Description`s
+    states: list[dict[str, Any]]  # `core.protection.StateDescription`s
     world: int | None
     settled: bool
 

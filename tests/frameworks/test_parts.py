@@ -47,7 +47,7 @@ class Training:
         self.large = torch.nn.Linear(513, 512)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
         self.sources = find_sources([self.model], [self.optimizer], {"large": self.large, "schedule": self.schedule})
-        self.store = JitStore(self.sources, catalog.Catalog(journal.Training(folder)), [], strict=True)
+        self.store = JitStore(self.sources, catalog.Catalog(journal.JournaledTraining(folder)), [], strict=True)
 
     def step(self, number):
         self.model(torch.randn(2, 8, 4, 4)).exp().sum().backward()
@@ -102,7 +102,7 @@ def test_schedule_and_data_position_are_restored(trainings):
 
 @pytest.mark.parametrize(("ordinary_step", "expected"), [(0, ("jit", 10)), (10, ("jit", 10)), (11, ("disk", 11))])
 def test_newest_complete_checkpoint_is_chosen_unless_an_ordinary_one_is_newer(tmp_path, ordinary_step, expected):
-    checkpoints = catalog.Catalog(journal.Training(tmp_path))
+    checkpoints = catalog.Catalog(journal.JournaledTraining(tmp_path))
     for step in (9, 10, 11):
         manifest = checkpoints.describe(f"step-{step}", step, 0, shares=2, exchange=f"exchange-{step}")
         jit_files.write_manifest(tmp_path, manifest)
@@ -134,7 +134,7 @@ def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):
     first.write()
     (share,) = tmp_path.glob("step-*/1")
     share.write_bytes(share.read_bytes()[:-4] + b"flip")
-    training = journal.Training(tmp_path)
+    training = journal.JournaledTraining(tmp_path)
     stored = StoredStates(training, second.store).store
     recovery = resume.Recovery(training)
     recovery.offer(stored)
@@ -220,7 +220,7 @@ def test_checkpoint_goes_to_the_output_directory_if_the_run_folder_fails(trainin
      ((100, 0), 10, "request more with --mem")],
 )  # fmt: skip
 def test_state_is_compared_with_memory_and_free_space(tmp_path, monkeypatch, capsys, free, memory, expected):
-    training = journal.Training(tmp_path)
+    training = journal.JournaledTraining(tmp_path)
     training.add_places(str(tmp_path / "output"))
     monkeypatch.setattr(room, "free_bytes", dict(zip(training.places, free, strict=True)).get)
     monkeypatch.setattr(room, "available_memory", lambda: memory)

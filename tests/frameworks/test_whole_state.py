@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch")
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train import notices  # noqa: E402
 from slurm_ft.train.adapters import trainer_log  # noqa: E402
-from slurm_ft.train.adapters.protector import Part  # noqa: E402
+from slurm_ft.train.adapters.protector import StatefulFunctions  # noqa: E402
 from slurm_ft.train.recovery import catalog, journal, step_state  # noqa: E402
 from slurm_ft.train.recovery.jit import shares, store  # noqa: E402
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
@@ -118,7 +118,7 @@ def open_store(tmp_path):
 
     def open_store(training, folder=tmp_path):
         folder.mkdir(mode=0o700, exist_ok=True)
-        entry = journal.Training(folder)
+        entry = journal.JournaledTraining(folder)
         entry.token = "token"
         stores.append(store.JitStore(training.sources, catalog.Catalog(entry), [], strict=True))
         return stores[-1]
@@ -243,7 +243,9 @@ def test_snapshot_pickles_only_the_end_of_a_long_log(removed, monkeypatch):
     loaded = []
     log = trainer_log.PackedLog()
     sources = Training(Counting).sources
-    sources.framework = Part(lambda: log.pack(history, 5001), lambda saved: loaded.extend(trainer_log.unpack(saved)))
+    sources.framework = StatefulFunctions(
+        lambda: log.pack(history, 5001), lambda saved: loaded.extend(trainer_log.unpack(saved))
+    )
     state = step_state.StepState(sources, None)
     state.capture_record()
     history[-1]["loss"] = 1.0

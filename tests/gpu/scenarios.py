@@ -25,7 +25,7 @@ from torch.distributed.fsdp import CPUOffload, CPUOffloadPolicy, FullyShardedDat
 from torch.overrides import TorchFunctionMode
 from torchft.coordination import LighthouseServer
 
-from slurm_ft.core.memory import Workload
+from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.train import ft, keep
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
@@ -224,7 +224,7 @@ def memory_estimate_matches(mode, fragments):
                 run.manager._pg.abort()
             run.optimizer.step()
     parameters = sum(parameter.numel() for parameter in run.model.parameters())
-    estimate = Workload(parameters, mode, gpus=1, fragments=fragments).device.total
+    estimate = MemoryWorkload(parameters, mode, gpus=1, fragments=fragments).device.total
     peak = lib.peak_bytes()
     assert estimate <= peak < 1.05 * estimate, (estimate / parameters, peak / parameters)
 

@@ -112,7 +112,7 @@ class Training:
         self.module = Model().cuda()
         self.model = torch.nn.parallel.DistributedDataParallel(self.module)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
-        training = journal.Training(Path(folder))
+        training = journal.JournaledTraining(Path(folder))
         training.hosts = ["node"] * dist.get_world_size()
         training.token = "test"
         self.catalog = Catalog(training)

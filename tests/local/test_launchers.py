@@ -37,8 +37,9 @@ OWN_VARIABLES = {
 QUICK_LAUNCHER = """
 import sys
 from slurm_ft.train.runtime import launcher
-from slurm_ft.train.patches.launchers import Launch, Worker
-launcher.run(Launch("quick", int(sys.argv[1]), (1, 2), lambda env: Worker([sys.executable, *sys.argv[2:]], env)))
+from slurm_ft.train.patches.launchers import Launch, LaunchedProcess
+argv = [sys.executable, *sys.argv[2:]]
+launcher.run(Launch("quick", int(sys.argv[1]), (1, 2), lambda env: LaunchedProcess(argv, env)))
 """
 
 

@@ -16,7 +16,7 @@ from transport_workers import KEY, OTHER_KEY, big_state, expect, same
 
 from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, routes, wire
-from slurm_ft.train.replicas.healing.transport.cards import Peer
+from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses
 
 FAST = {"hsn0", "hsn1", "hsn2", "hsn3"}
 NEVER = timedelta(hours=1)
@@ -175,7 +175,7 @@ def dead_donor_blames_no_card(nodes):
 
 
 def every_card_needs_the_key(nodes):
-    peer = Peer.parse(nodes.donor.metadata())
+    peer = PeerAddresses.parse(nodes.donor.metadata())
     assert {card.name for card in peer.cards} == FAST | {"eth0"}
     with expect(PeerGone, "secret"):
         nodes.heal(nodes.transport("receiver", key=OTHER_KEY))

@@ -185,7 +185,7 @@ def assert_bad_saves_are_refused(run, save):
 
     from slurm_ft.errors import UsageError
     from slurm_ft.train.titan import export
-    from slurm_ft.train.titan.save_reader import Save
+    from slurm_ft.train.titan.save_reader import OpenedSave
 
     bad = shutil.copytree(save, save.with_name("step-99"))
     file = bad / "rank-1.pt"
@@ -208,7 +208,7 @@ def assert_bad_saves_are_refused(run, save):
     with pytest.raises(UsageError, match="not empty"):
         _export(save, run)
     with contextlib.ExitStack() as stack, pytest.raises(UsageError, match=r"shape \[32\] in .*, and \[16\]"):
-        Save(save, stack).fill(torch.empty(16), "norm.weight")
+        OpenedSave(save, stack).fill(torch.empty(16), "norm.weight")
 
 
 def assert_export_survives_deletion(save, run, start):

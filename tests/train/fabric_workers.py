@@ -58,7 +58,7 @@ def donor_survives_a_killed_receiver() -> None:
     if not pid:
         make(backend=BACKEND).recv_checkpoint(0, here.recv(99).decode(), 3, LONG)
         os._exit(1)
-    put = fabric.Target.put
+    put = fabric.RemoteTarget.put
     chunks = list[int]()
 
     def kill_in_the_middle(target: Any, chunk: int, seconds: float) -> None:
@@ -68,7 +68,7 @@ def donor_survives_a_killed_receiver() -> None:
             os.waitpid(pid, 0)
         put(target, chunk, seconds)
 
-    fabric.Target.put = kill_in_the_middle  # type: ignore[method-assign]
+    fabric.RemoteTarget.put = kill_in_the_middle  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, big_state(3), LONG)
     there.sendall(donor.metadata().encode())
     while len(chunks) < 5:
@@ -76,7 +76,7 @@ def donor_survives_a_killed_receiver() -> None:
     began = time.monotonic()
     donor.disallow_checkpoint()
     assert time.monotonic() - began < donor.stall * 2
-    fabric.Target.put = put  # type: ignore[method-assign]
+    fabric.RemoteTarget.put = put  # type: ignore[method-assign]
     arrives(donor, make(backend=BACKEND))
 
 
@@ -119,13 +119,13 @@ def state_modified_in_transit_is_rejected() -> None:
     donor = make(chunk_bytes=1000)
     receiver = make(backend=BACKEND)
     state = big_state(3)
-    put = fabric.Target.put
+    put = fabric.RemoteTarget.put
 
     def train_on(target: Any, chunk: int, seconds: float) -> None:
         state["user"]["w"].add_(1)
         put(target, chunk, seconds)
 
-    fabric.Target.put = train_on  # type: ignore[method-assign]
+    fabric.RemoteTarget.put = train_on  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, state, LONG)
     with expect(TransportError, "has a wrong checksum"):
         receiver.recv_checkpoint(0, donor.metadata(), 3, LONG)
@@ -136,14 +136,14 @@ def disallow_waits_for_the_transfer() -> None:
     donor = make(chunk_bytes=1000)
     receiver = make(backend=BACKEND)
     state = big_state(3)
-    put = fabric.Target.put
+    put = fabric.RemoteTarget.put
     begun = threading.Event()
 
     def slow(target: Any, chunk: int, seconds: float) -> None:
         begun.set()
         put(target, chunk, seconds)
 
-    fabric.Target.put = slow  # type: ignore[method-assign]
+    fabric.RemoteTarget.put = slow  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, state, LONG)
 
     def update() -> None:

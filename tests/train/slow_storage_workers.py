@@ -84,7 +84,7 @@ def reads():
 def save_size(folder):
     import torch
 
-    from slurm_ft.train.titan.storage import Storage
+    from slurm_ft.train.titan.storage import TitanStorage
     from slurm_ft.train.titan.trainer import Trainer, dist_utils
 
     paths = RunPaths(folder)
@@ -95,7 +95,7 @@ def save_size(folder):
     trainer.dataloader.tokens = {0: 0}
     trainer.group.collect = lambda size: [size, 1000]
     storage = mock.Mock(_trainer=trainer, _info=RankInfo(run=folder))
-    trainer._storage.publish_size = partial(Storage.publish_size, storage)
+    trainer._storage.publish_size = partial(TitanStorage.publish_size, storage)
     with mock.patch.object(dist_utils, "set_pg_timeouts"):
         Trainer._after_commit(trainer, False)
     wait_until(paths.sharded_save_bytes.exists)

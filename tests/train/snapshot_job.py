@@ -14,10 +14,10 @@ from slurm_ft import env
 from slurm_ft.keeper import server, store
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train import notices
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.recovery import pending_checkpoint, room
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.memory import slices, snapshot_slots, snapshot_store
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.runtime.communication import collectives
@@ -127,14 +127,14 @@ class Job:
             keeper = self._servers[name] = server.KeeperServer(sockets / name, host.store, cluster.paths.state, SECONDS)
             keeper.close()
             keeper.replicator = host.copies
-        copy = snapshot_slots.Slots._copy_to_neighbor
+        copy = snapshot_slots.SnapshotSlots._copy_to_neighbor
 
         def timed_copy(own, slot, reserve=False):
             if own is self.stores[0]._slots and not reserve:
                 self.spend(self.copy_seconds)
             copy(own, slot, reserve)
 
-        monkeypatch.setattr(snapshot_slots.Slots, "_copy_to_neighbor", timed_copy)
+        monkeypatch.setattr(snapshot_slots.SnapshotSlots, "_copy_to_neighbor", timed_copy)
         monkeypatch.setattr(snapshot_slots, "COPY_POLL_INTERVAL", 0.01)
         for module in (snapshot_slots, snapshot_store):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=self._time))
@@ -144,7 +144,7 @@ class Job:
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(room, "check_soon", lambda training, size: None)
         monkeypatch.setattr(notices, "_warnings", {})
-        monkeypatch.setattr(pending_checkpoint, "written", Event())
+        monkeypatch.setattr(pending_checkpoint, "written", Publisher())
         monkeypatch.setattr(protection, "update", lambda rank, **fields: self.statements[rank].update(fields))
 
     def _time(self):
@@ -177,7 +177,7 @@ class Job:
         return self.step
 
     def _open(self, rank, policy):
-        training = Training(self.cluster.places[0])
+        training = JournaledTraining(self.cluster.places[0])
         training.hosts = self.nodes
         training.token = str(self.attempt)
         training.is_writer = rank == 0

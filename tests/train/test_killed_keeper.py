@@ -15,12 +15,12 @@ import torch
 from slurm_ft.keeper import server
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.train.recovery.memory.snapshot_store import Policy, SnapshotStore
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy, SnapshotStore
 from slurm_ft.train.state.training_state import TrainingState
 
 
 def connected(client, sources):
-    store = SnapshotStore(sources, Policy(every=1), None, {}, "", "digest", "owner")
+    store = SnapshotStore(sources, SnapshotPolicy(every=1), None, {}, "", "digest", "owner")
     store.connect(client, "0-0.snapshot", [])
     return store
 

@@ -24,7 +24,7 @@ from slurm_ft.train.replicas import fragment_sync, lighthouse, local_sgd  # noqa
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
 from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
 from slurm_ft.train.replicas.quorum_client import QuorumClient  # noqa: E402
-from slurm_ft.train.replicas.sync_state import Phase, SyncState  # noqa: E402
+from slurm_ft.train.replicas.sync_state import SyncPhase, SyncState  # noqa: E402
 
 SYNC = 4
 
@@ -261,7 +261,7 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
     quorum = SimpleNamespace(replica_ids=list(members), max_step=max_step)
     about = {"_client": SimpleNamespace(quorum=quorum), "_step": step, "_errored": None, "_quorum_future": None}
     manager.__dict__.update(about, _gradients=GradientGuard())
-    manager.sync_step_state = SyncState(Phase.REQUESTED)
+    manager.sync_step_state = SyncState(SyncPhase.REQUESTED)
     for name, value in more.items():
         setattr(manager, name, value)
     return manager
@@ -285,7 +285,7 @@ def test_only_live_members_are_required(
     absent: list[str],
 ) -> None:
     """`heartbeats` and `reported_lost` are ages in seconds. A restarted peer keeps its ID."""
-    view = None if heartbeats is None else lighthouse.Status(heartbeats=heartbeats)
+    view = None if heartbeats is None else lighthouse.LighthouseStatus(heartbeats=heartbeats)
     monkeypatch.setattr(lighthouse, "fetch_status", lambda url: view)
     now = time.monotonic()
     monkeypatch.setattr(ft, "time", SimpleNamespace(monotonic=lambda: now))
@@ -300,7 +300,7 @@ def test_peer_that_returns_just_after_the_quorum_costs_no_try_if_fenced(
     monkeypatch: pytest.MonkeyPatch, is_fenced: bool, was_lost: bool, commits: bool
 ) -> None:
     """Each quorum with b fails. The second one forms without it, but b has a heartbeat when that is checked."""
-    monkeypatch.setattr(lighthouse, "fetch_status", lambda url: lighthouse.Status(heartbeats={"b": 0.1}))
+    monkeypatch.setattr(lighthouse, "fetch_status", lambda url: lighthouse.LighthouseStatus(heartbeats={"b": 0.1}))
     monkeypatch.setattr(ft.survivors, "lost", {"b": time.monotonic() - 2} if was_lost else {})
     quorums = iter(["abc", "ac", "abc"])
 
@@ -320,7 +320,7 @@ def test_peer_that_returns_just_after_the_quorum_costs_no_try_if_fenced(
         (0, {}, True),
         (3, {}, False),
         (0, {"_errored": "x"}, False),
-        (0, {"sync_step_state": SyncState(Phase.REDUCING)}, False),
+        (0, {"sync_step_state": SyncState(SyncPhase.REDUCING)}, False),
     ],
 )
 def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends: bool) -> None:
@@ -360,7 +360,11 @@ def test_restarted_replicas_do_not_start_over_while_a_peer_is_alive(
     monkeypatch: pytest.MonkeyPatch, attempt: str, max_step: int, heartbeats: dict[str, float], waits: bool
 ) -> None:
     monkeypatch.setenv("SLURM_FT_ATTEMPT", attempt)
-    pages = [None, lighthouse.Status(heartbeats={"b": 0.05}), lighthouse.Status(heartbeats=heartbeats)]  # it is new
+    pages = [
+        None,
+        lighthouse.LighthouseStatus(heartbeats={"b": 0.05}),
+        lighthouse.LighthouseStatus(heartbeats=heartbeats),
+    ]  # it is new
     monkeypatch.setattr(lighthouse, "fetch_status", lambda url: pages.pop(0))
     errors = list[Exception]()
     logger = SimpleNamespace(warn=lambda message: None)

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train import keep, notices
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.runtime import automatic, managers, progress, refusal
@@ -251,7 +251,7 @@ def test_kept_state_is_protection_only_if_the_script_restores_it(monkeypatch, st
                 optimizer.step()
         protection.update(kept.owner, **{store: True})
         protection._reporter.on_step()
-    statement = assess([Description.from_json(protection._reporter._sent["states"][0])], Setup(ranks=2))
+    statement = assess([StateDescription.from_json(protection._reporter._sent["states"][0])], Setup(ranks=2))
     assert statement.protected == counts
     assert any("call restore()" in advice for advice in statement.advice) != counts
 

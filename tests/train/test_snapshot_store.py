@@ -19,10 +19,10 @@ from slurm_ft.run_folder import jit_files
 from slurm_ft.train import notices
 from slurm_ft.train.recovery.candidate import JIT, NEIGHBOR, SNAPSHOT
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.memory import slices, snapshot_store, snapshots, stored
 from slurm_ft.train.recovery.memory.slices import Slices
-from slurm_ft.train.recovery.memory.snapshot_store import Policy
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.checksums import checksum
@@ -33,8 +33,8 @@ from tests.unit.keeper.test_copies import Gate, refuse
 from tests.unit.keeper.test_write_behind import cluster  # noqa: F401
 from tests.waiting import wait_until
 
-PACED = Policy()
-EVERY_STEP = Policy(every=1, is_requested=True)
+PACED = SnapshotPolicy()
+EVERY_STEP = SnapshotPolicy(every=1, is_requested=True)
 SHARE = 4 * (128 * 256 + 256)
 """The bytes of one rank's tensors."""
 
@@ -430,9 +430,9 @@ def test_save_says_if_there_is_no_room_anywhere(job, monkeypatch):
 
 
 def begin_next_training(job):
-    following = Training(job.cluster.places[1])
+    following = JournaledTraining(job.cluster.places[1])
     following.hosts = job.nodes
-    following.others = [Training(job.training.folder)]
+    following.others = [JournaledTraining(job.training.folder)]
     Catalog(following).store_earlier_results()
 
 

@@ -4,10 +4,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from slurm_ft.train.kept import Setup, choose_stores
-from slurm_ft.train.recovery.memory.snapshot_store import Policy
+from slurm_ft.train.kept import StoreSetup, choose_stores
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
 
-PLAIN = Setup(
+PLAIN = StoreSetup(
     modes=frozenset(),
     every=None,
     ranks=2,
@@ -29,25 +29,25 @@ ON_DEMAND = {"has_keeper": True, "has_requested_keeper": True}
 SNAPSHOT = {"has_keeper": True, "modes": {"snapshot"}}
 LIVE = {"has_keeper": True, "modes": {"live"}}
 BOTH = {"has_keeper": True, "modes": {"live", "snapshot"}}
-EACH_STEP = Policy(every=1, is_requested=True)
-REQUESTED = Policy(is_requested=True)
+EACH_STEP = SnapshotPolicy(every=1, is_requested=True)
+REQUESTED = SnapshotPolicy(is_requested=True)
 
 CASES = {
-    "independent ranks": ({}, "", Policy(can_meet=False)),
-    "one rank": (ALONE, "jit", Policy()),
-    "one rank that may create a Manager": (ALONE | {"has_imported_torchft": True}, "", Policy()),
+    "independent ranks": ({}, "", SnapshotPolicy(can_meet=False)),
+    "one rank": (ALONE, "jit", SnapshotPolicy()),
+    "one rank that may create a Manager": (ALONE | {"has_imported_torchft": True}, "", SnapshotPolicy()),
     "one rank, snapshot": (ALONE | SNAPSHOT, "snapshot", EACH_STEP),
-    "DDP": (DDP, "jit", Policy(can_meet=False)),
+    "DDP": (DDP, "jit", SnapshotPolicy(can_meet=False)),
     "DDP, snapshot": (DDP | SNAPSHOT, "jit snapshot", REQUESTED._replace(can_meet=False)),
     "no process group": (SNAPSHOT | {"group_size": 1}, "snapshot", REQUESTED._replace(can_meet=False)),
-    "sharded": (SHARDED | ON_DEMAND, "snapshot", Policy()),
-    "sharded, no keeper starts": (SHARDED | ON_DEMAND | {"has_keeper": False}, "", Policy()),
+    "sharded": (SHARDED | ON_DEMAND, "snapshot", SnapshotPolicy()),
+    "sharded, no keeper starts": (SHARDED | ON_DEMAND | {"has_keeper": False}, "", SnapshotPolicy()),
     "sharded, every 5": (SHARDED | ON_DEMAND | {"every": 5}, "snapshot", REQUESTED._replace(every=5)),
     "sharded, snapshot": (SHARDED | SNAPSHOT, "snapshot", EACH_STEP),
-    "sharded, live": (SHARDED | LIVE, "live", Policy()),
+    "sharded, live": (SHARDED | LIVE, "live", SnapshotPolicy()),
     "sharded, both": (SHARDED | BOTH, "live snapshot", REQUESTED),
     "DeepSpeed, live": (DEEPSPEED | LIVE, "snapshot", EACH_STEP),
-    "DeepSpeed, offloaded": (DEEPSPEED | ON_DEMAND | {"obstacle": "it is offloaded"}, "", Policy()),
+    "DeepSpeed, offloaded": (DEEPSPEED | ON_DEMAND | {"obstacle": "it is offloaded"}, "", SnapshotPolicy()),
     "torchft, snapshot": (SNAPSHOT | {"uses_torchft": True}, "snapshot", REQUESTED),
 }
 

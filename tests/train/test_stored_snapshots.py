@@ -11,7 +11,7 @@ import torch
 from slurm_ft import env
 from slurm_ft.train.recovery.candidate import NEIGHBOR
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
 from slurm_ft.train.state.codec import encode
@@ -22,7 +22,7 @@ from tests.unit.keeper.test_write_behind import cluster  # noqa: F401
 def test_moved_rank_reads_its_shard_from_the_keeper_of_its_old_node(cluster, monkeypatch):  # noqa: F811
     monkeypatch.setenv(env.RUN, str(cluster.paths.root))
     monkeypatch.setenv(env.HOST, "h1")
-    catalog = Catalog(Training(cluster.places[0]))
+    catalog = Catalog(JournaledTraining(cluster.places[0]))
     stored = StoredSnapshots(catalog.training, os.environ, "", "digest")
     tensors = {"model.weight": torch.arange(6.0)}
     old_node = cluster.hosts["h0"].store

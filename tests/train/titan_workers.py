@@ -149,23 +149,23 @@ def titan(kill_at, config, *arguments):
 
 
 def titan_killed_while_exporting(*arguments):
-    from slurm_ft.train.titan.storage import Storage
+    from slurm_ft.train.titan.storage import TitanStorage
 
-    Storage._export = lambda storage: os.kill(os.getpid(), signal.SIGKILL)
+    TitanStorage._export = lambda storage: os.kill(os.getpid(), signal.SIGKILL)
     titan(None, *arguments)
 
 
 def assert_model_is_exported_without_room_for_the_state(folder):
     from slurm_ft.train.runtime.communication import collectives
     from slurm_ft.train.titan import saves
-    from slurm_ft.train.titan.storage import Storage
+    from slurm_ft.train.titan.storage import TitanStorage
 
     def write():
         raise OSError("Disk quota exceeded")
 
     results = []
     saves.capture = lambda trainer: {}
-    storage = Storage.__new__(Storage)
+    storage = TitanStorage.__new__(TitanStorage)
     storage._trainer = SimpleNamespace(group=collectives.new_group(), step=3)
     storage._info = SimpleNamespace(rank=0, titan_folder=folder)
     storage._saver = object()

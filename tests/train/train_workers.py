@@ -852,7 +852,7 @@ def addresses() -> None:
     assert ft.own_address({"MASTER_ADDR": "127.0.0.1", **away}) == "127.0.0.1"
     assert ft.own_address({"MASTER_ADDR": "no.such.host.invalid", **away}) == socket.gethostname()
     assert ft.own_address({}) == socket.gethostname()
-    assert lighthouse.parse_status("<html>something else</html>") == lighthouse.Status()
+    assert lighthouse.parse_status("<html>something else</html>") == lighthouse.LighthouseStatus()
 
 
 def rank_info() -> None:
@@ -893,7 +893,7 @@ def starts() -> None:
         nonlocal now
         now = 0.0
         beats = {"replica_0:new": 0.0, "replica_1:new": 0.0}
-        lighthouse.fetch_status = lambda url: lighthouse.Status(
+        lighthouse.fetch_status = lambda url: lighthouse.LighthouseStatus(
             {"replica_1:old": 3}, {**beats, "replica_1:old": now - last_heartbeat()}
         )
         return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config), None), now

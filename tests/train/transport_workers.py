@@ -21,7 +21,14 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError, fabric
+from slurm_ft.train.replicas.healing.transport import (
+    Fetch,
+    PeerGone,
+    PeerRefused,
+    PeerTransport,
+    TransportError,
+    fabric,
+)
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
@@ -197,20 +204,20 @@ def a_donor_that_repeats_our_proof_is_refused() -> None:
                 assert nonce
 
         threading.Thread(target=echo, daemon=True).start()
-        with expect(Refused, "secret|key"):
+        with expect(PeerRefused, "secret|key"):
             make().recv_checkpoint(0, f"slurm-ft://127.0.0.1:{server.getsockname()[1]}", 1, LONG)
 
 
 def only_the_requested_step_is_served() -> None:
     donor = make()
-    with expect((Refused, TimeoutError), "time"):
+    with expect((PeerRefused, TimeoutError), "time"):
         make().recv_checkpoint(0, donor.metadata(), 5, SOON)
     donor.send_checkpoint([1], 5, big_state(5), LONG)
-    with expect(Refused, "step 5, not 6"):
+    with expect(PeerRefused, "step 5, not 6"):
         make().recv_checkpoint(0, donor.metadata(), 6, LONG)
     assert same(make().recv_checkpoint(0, donor.metadata(), 5, LONG), big_state(5))
     donor.disallow_checkpoint()
-    with expect((Refused, TimeoutError), "time"):
+    with expect((PeerRefused, TimeoutError), "time"):
         make().recv_checkpoint(0, donor.metadata(), 5, SOON)
     # One that comes before its donor is ready waits.
     late = threading.Timer(0.3, lambda: donor.send_checkpoint([1], 6, big_state(6), LONG))
@@ -225,7 +232,7 @@ def aborted_quorum_ends_the_wait_for_the_donor() -> None:
     donor = PeerTransport(forever, host="127.0.0.1", key=KEY)
     receiver = make()
     receiver.is_aborted = iter([False, True]).__next__
-    with expect(Refused, "the sync step has failed"):
+    with expect(PeerRefused, "the sync step has failed"):
         receiver.recv_checkpoint(0, donor.metadata(), 5, forever)
 
 

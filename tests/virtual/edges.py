@@ -180,7 +180,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.release, lambda *arguments: []),
         (leftovers.release_for_other_nodes, lambda *arguments: []),
-        (slow_start.sample, lambda roots, answers: slow_start.Sample(net.kernel.now, {}, {})),
+        (slow_start.sample, lambda roots, answers: slow_start.ProcessSample(net.kernel.now, {}, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
         (rank_logs.RankLog, DirectLog),
@@ -188,7 +188,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (unattached.unattached_processes, lambda root, connected: []),
         (gpus.all_gpus, list),
         (lighthouse.extension_path, lambda: Path("torchft")),
-        (client.choose, lambda commands: client.Choice(CommandReader(commands), "")),
+        (client.choose, lambda commands: client.ReaderChoice(CommandReader(commands), "")),
     ]
 
 

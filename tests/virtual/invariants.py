@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, get_args, get_overloads
 
 from slurm_ft import env
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import lease
 from tests.virtual.kernel import Process
@@ -75,7 +75,7 @@ def check_end(cluster: Cluster) -> None:
 
 def _check_declared_keys(cluster: Cluster) -> None:
     """Events have the keys of their declarations. mypy cannot check those that forward an agent's report."""
-    signatures = get_overloads(Record.__call__)
+    signatures = get_overloads(RecordEvent.__call__)
     assert signatures
     for signature in signatures:
         hints = signature.__annotations__

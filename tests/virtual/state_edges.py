@@ -24,7 +24,7 @@ from pytest import MonkeyPatch
 
 from slurm_ft.keeper import address, pieces, server, store
 from slurm_ft.keeper.network import Listener
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import import_hooks, observer, torch_internals
 from slurm_ft.train.recovery.jit import hand_over
 from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 PLENTY = 1 << 40
 OTHER_DESCRIPTORS = 2000
 """More than a story opens for files and mappings."""
-FINALIZED = (store.Entry, pieces.Piece, server._OwnedDescriptor)
+FINALIZED = (store.HeldDescriptors, pieces.Piece, server._OwnedDescriptor)
 """The classes that close a descriptor when they are collected."""
 
 
@@ -187,7 +187,7 @@ def _objects(cluster: Cluster, hardware: Hardware, group: Callable[[], distribut
         (rng.load_random_states, lambda states: setattr(this_process(), "draws", states["draws"])),
         (sigterm.watch, lambda: True),  # a virtual main thread handles signals also while it is in a collective
         (import_hooks.after_import, nothing),
-        (observer.audit_event, lambda name: Event()),
+        (observer.audit_event, lambda name: Publisher()),
     ]
 
 

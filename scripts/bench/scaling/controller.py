@@ -13,7 +13,7 @@ from agents import RANKS  # in this directory
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.main import prepare
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
-from slurm_ft.launch.base import Ended, Launcher, Request
+from slurm_ft.launch.base import Ended, Launchable, Launcher
 from slurm_ft.run_folder.lease import Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import Server
@@ -47,12 +47,12 @@ class FakeLauncher(Launcher):
         self._pipe = pipe
         self._pid = 1 << 22  # above any real pid
 
-    def launch(self, request: Request) -> Step:
+    def launch(self, request: Launchable) -> Step:
         self._pid += 1
         os.write(self._pipe, f"{request.replica} {request.step}\n".encode())
         return Step(self._pid)
 
-    def adopt(self, request: Request, pid: int) -> Step:
+    def adopt(self, request: Launchable, pid: int) -> Step:
         return Step(pid)
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:

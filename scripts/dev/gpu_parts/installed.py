@@ -26,13 +26,13 @@ def surveyed() -> tuple[Any, Any]:
     """Returns the check, and what it has found on this machine."""
     if importlib.util.find_spec("torch") is None:
         raise Needs("torch is not installed", "torch")
-    from slurm_ft.training_check.check import Request, TrainingCheck
-    from slurm_ft.training_check.launch import Launcher
+    from slurm_ft.training_check.check import CheckRequest, TrainingCheck
+    from slurm_ft.training_check.launch import ScriptRunner
 
     os.environ.update(environment())
     folder = tempfile.mkdtemp()
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    check = TrainingCheck(Request(Launcher(sys.executable, (), NO_TIMEOUT), Path(folder), is_in_job=False))
+    check = TrainingCheck(CheckRequest(ScriptRunner(sys.executable, (), NO_TIMEOUT), Path(folder), is_in_job=False))
     return check, check.survey()
 
 

@@ -80,15 +80,15 @@ def receive(receiver: PeerTransport[State], donor: str, step: int = 1) -> State:
 
 
 def before_fifth_put(action: Callable[[], None]) -> contextlib.AbstractContextManager[Any]:
-    put = fabric.Target.put
+    put = fabric.RemoteTarget.put
     calls = itertools.count(1)
 
-    def counting_put(target: fabric.Target, chunk: int, seconds: float) -> None:
+    def counting_put(target: fabric.RemoteTarget, chunk: int, seconds: float) -> None:
         if next(calls) == 5:
             action()
         put(target, chunk, seconds)
 
-    return mock.patch.object(fabric.Target, "put", counting_put)
+    return mock.patch.object(fabric.RemoteTarget, "put", counting_put)
 
 
 def kernel_count(subject: str, name: str) -> int:

@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, judge
 from slurm_ft.core.checkpoints import MAX_OPEN
-from slurm_ft.core.event_data import CheckpointWrite, Record
+from slurm_ft.core.event_data import CheckpointWrite, RecordEvent
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import CheckpointReport, Heartbeat, Packet
@@ -33,7 +33,7 @@ class _Write:
 class Collector:
     """Combines the checkpoint reports from a replica's nodes into events."""
 
-    def __init__(self, state: Callable[[], RunState], record: Record) -> None:
+    def __init__(self, state: Callable[[], RunState], record: RecordEvent) -> None:
         self._state = state
         self._record = record
         self._writes: dict[int, dict[tuple[int, str], _Write]] = {}  # by replica, then by attempt and ID

@@ -15,7 +15,7 @@ from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.train.recovery.journal import JournalEntry
 
 
 def write_patience(policy: Policy) -> float:
@@ -29,7 +29,7 @@ def reach_keepers(paths: RunPaths, policy: Policy) -> RemoteKeepers:
 
 
 @dataclass(frozen=True)
-class Situation:
+class RunSituation:
     """What the controller knows of the run.
 
     Attributes:
@@ -54,7 +54,7 @@ class Survey:
     unstored: list[Manifest] = field(default_factory=list)
 
 
-def survey(keepers: RemoteKeepers, situation: Situation) -> Survey:
+def survey(keepers: RemoteKeepers, situation: RunSituation) -> Survey:
     """Also has the keepers release the states that nobody needs any more. Raises OSError."""
     found = Survey(keepers.survey(situation.hosts))
     for training, manifests in found.holdings.manifests.items():
@@ -86,19 +86,19 @@ def _is_complete(manifest: Manifest, holdings: Holdings) -> bool:
     return not missing or missing <= jit_files.stored_pieces(manifest.paths, manifest).keys()
 
 
-def _is_superseded(manifest: Manifest, situation: Situation) -> bool:
+def _is_superseded(manifest: Manifest, situation: RunSituation) -> bool:
     """Returns whether an ordinary checkpoint is as new as a snapshot. Ranks release a replicated state themselves."""
     if not manifest.is_sharded:
         return False
     # A script's own checkpoint may lack the RNG states. At the same step, the snapshot is worth its write.
     if situation.saved_at_stop.get(manifest.replica, -1) > manifest.step:
         return True
-    entry = Entry.read(Path(manifest.training))
+    entry = JournalEntry.read(Path(manifest.training))
     checkpoints = entry.usable_checkpoints() if entry else []
     return bool(checkpoints) and checkpoints[0].step >= manifest.step  # a restart takes the last one written
 
 
-class _Cancelled(Exception):
+class _Superseded(Exception):
     """A newer state has made the write pointless."""
 
 
@@ -129,7 +129,7 @@ class Write:
     def _tick(self) -> None:
         self.active_at = time.monotonic()
         if self._is_cancelled:
-            raise _Cancelled
+            raise _Superseded
 
     def _run(self, keepers: RemoteKeepers, holdings: Holdings) -> None:
         try:
@@ -139,7 +139,7 @@ class Write:
                 self.place = place
             else:  # the ranks have withdrawn it meanwhile
                 jit_files.delete(place / self.manifest.name)
-        except (SnapshotOverwritten, _Cancelled):
+        except (SnapshotOverwritten, _Superseded):
             pass
         except (write_behind.NotStored, OSError) as error:
             self.error = str(error)

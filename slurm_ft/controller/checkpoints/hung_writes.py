@@ -19,7 +19,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core import holders, saves
 from slurm_ft.core.checkpoints import SHARED, Index
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import GRACE_FACTOR
 from slurm_ft.core.request_ids import BY_REPLICA, named_writer
@@ -37,7 +37,7 @@ class HungWrites:
     The writer is restarted rather than passed over, because its next write would wait for this one.
     """
 
-    def __init__(self, policy: Policy, index: Index, record: Record, note: Callable[[str], None]) -> None:
+    def __init__(self, policy: Policy, index: Index, record: RecordEvent, note: Callable[[str], None]) -> None:
         self._hang_after = policy.hang_after
         self._estimate = SaveTime(policy, index, syncs_early=False)
         self._record = record
@@ -126,14 +126,14 @@ class StalledWrites:
         stalled = self.replicas()
         return [peer for peer in self.supervisor.state.replicas if peer.is_donor and peer.id not in stalled]
 
-    def _check_stop(self, save: saves.Save, now: float) -> None:
+    def _check_stop(self, save: saves.PendingSave, now: float) -> None:
         state = self.supervisor.state
         newest = self.index.newest(SHARED)
         named = named_writer(save.id)
         peers = self._peers()
         is_pending = any(peer.id == named and save.awaits(peer.id) for peer in peers)
         if newest and newest.id and save.id.startswith(newest.id):
-            outcome = saves.Outcome(True, "written although a replica's write had stalled", newest.step, newest.path)
+            outcome = saves.SaveResult(True, "written although a replica's write had stalled", newest.step, newest.path)
             self.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome.data)
         elif not self.replicas() or not peers or any(map(state.is_writing, peers)):
             return

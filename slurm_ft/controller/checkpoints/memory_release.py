@@ -27,7 +27,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
@@ -129,5 +129,5 @@ def _precedes_failure(manifest: Manifest, replica: Replica) -> bool:
     """What the survivors have handed over after the kill cannot have caused it."""
     if manifest.is_sharded or manifest.attempt != replica.attempt:
         return True
-    entry = Entry.read(Path(manifest.training))
+    entry = JournalEntry.read(Path(manifest.training))
     return entry is not None and entry.is_over

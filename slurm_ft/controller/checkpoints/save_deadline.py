@@ -23,7 +23,7 @@ from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.phases import AFTER_TRAINING
 from slurm_ft.core.save_time import SaveTime
-from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME, Save, outcome
+from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME, PendingSave, outcome
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.clusters import backend_of
@@ -135,7 +135,7 @@ class SaveDeadline:
         if save is not None and save.due < self.clock() + 1.0:
             self.check()
 
-    def _waits_in_vain(self, save: Save) -> bool:
+    def _waits_in_vain(self, save: PendingSave) -> bool:
         """Returns whether a stop has its checkpoint, and lacks only the answers of replicas that were left out."""
         state = self.stopper.supervisor.state
         if not state.stop or state.awaited_snapshots or not self.estimate.is_whole(save.id):

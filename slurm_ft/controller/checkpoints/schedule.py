@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.core.checkpoints import SHARED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.save_interval import Interval, parse_interval
+from slurm_ft.core.save_interval import SaveInterval, parse_interval
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
 from slurm_ft.util import secrets
@@ -58,7 +58,7 @@ class Schedule:
 
     def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
         """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
-        interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or Interval()
+        interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or SaveInterval()
         training_is_over = state.uses_torchft and state.first_done is not None
         if not any(interval) or state.stop or training_is_over:
             return
@@ -73,7 +73,7 @@ class Schedule:
             if owner not in writing and self._is_due(owner, state, interval, now):
                 self._request(owner, [state.replicas[number] for number in replicas], now)
 
-    def _is_due(self, owner: int, state: RunState, interval: Interval, now: float) -> bool:
+    def _is_due(self, owner: int, state: RunState, interval: SaveInterval, now: float) -> bool:
         newest = self._index.newest(owner)
         seconds = interval.seconds or math.inf  # ranks keep an interval in steps themselves
         overdue = now - max(state.started, newest.t if newest else 0.0) >= seconds
@@ -81,7 +81,7 @@ class Schedule:
         may_retry = now - self._tried.get(owner, -math.inf) >= backoff
         return (overdue or owner in self._unfinished) and may_retry
 
-    def _without_saver(self, state: RunState, interval: Interval, now: float) -> None:
+    def _without_saver(self, state: RunState, interval: SaveInterval, now: float) -> None:
         if interval.seconds and self._spec.replica.periodic_signal:
             if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
                 self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Unpack
 
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, reach_keepers, survey
+from slurm_ft.controller.checkpoints.held_states import RunSituation, Survey, Write, reach_keepers, survey
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core import notes
@@ -191,12 +191,12 @@ class WriteBehind:
         replicas = self._supervisor.state.replicas
         return {each.id for each in replicas if each.state in RANKS_RUN and "armed" in self._peers.jit_states(each)}
 
-    def _situation(self) -> Situation:
+    def _situation(self) -> RunSituation:
         state = self._supervisor.state
         # The final state of a replica that has succeeded is needed only if the run fails after all.
         in_use = HAS_RANKS if self.is_last_chance else HAS_RANKS | {State.FINISHED, State.DONE}
         running = {each.id: each.attempt for each in state.replicas if each.state in in_use}
-        return Situation(
+        return RunSituation(
             hosts=self._keepers.usable_hosts(state),
             running={} if self._is_hurried else running,
             training=self.training_replicas(),
@@ -224,7 +224,7 @@ class WriteBehind:
         has_successors = replica.state in HAS_RANKS and replica.attempt == write.manifest.attempt
         return write.is_running or has_successors
 
-    def _start(self, manifest: Manifest, found: Survey, situation: Situation) -> None:
+    def _start(self, manifest: Manifest, found: Survey, situation: RunSituation) -> None:
         previous = self.writes.get(manifest.training)
         if previous is not None and previous.manifest.name == manifest.name:
             if previous.is_running or not self.is_last_chance:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RunState
@@ -18,7 +18,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 
 
-async def watch_drains(spec: RunSpec, state: Callable[[], RunState], record: Record) -> None:
+async def watch_drains(spec: RunSpec, state: Callable[[], RunState], record: RecordEvent) -> None:
     """Calls sinfo periodically until cancelled. Slurm does not notify a job of a drain."""
     while backend_of(spec.cluster).uses_slurm and spec.policy.drain_interval:
         await asyncio.sleep(spec.policy.drain_interval)

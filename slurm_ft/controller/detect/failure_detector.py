@@ -18,7 +18,7 @@ from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.event_data import FailureDetails, HangLocated, RankFailed, StepExited
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
-from slurm_ft.core.hang_suspects import Position, locate
+from slurm_ft.core.hang_suspects import RankPosition, locate
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, State
@@ -55,7 +55,7 @@ class FailureDetector:
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
         self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
-        self._positions: dict[int, dict[int, list[Position]]] = {}  # of the replicas that hang, by node
+        self._positions: dict[int, dict[int, list[RankPosition]]] = {}  # of the replicas that hang, by node
         self.votes = FailedVotes()
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self.waits = QuorumWaits(spec.policy, supervisor, training, hangs)
@@ -171,7 +171,7 @@ class FailureDetector:
         by_node = self._positions.get(replica.id)
         if by_node is None or report["attempt"] != replica.attempt:
             return
-        by_node[peer.index] = [Position(*item, peer.host) for item in report["ranks"]]
+        by_node[peer.index] = [RankPosition(*item, peer.host) for item in report["ranks"]]
         if len(by_node) < len(replica.hosts):
             return
         del self._positions[replica.id]

@@ -8,7 +8,7 @@ from slurm_ft.controller.agents import PROBE_AFTER, UNREACHABLE_TIMEOUT, Peer, P
 from slurm_ft.controller.detect.host_probe import HostProber
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import holders
-from slurm_ft.core.event_data import Agent, AgentFailureKind
+from slurm_ft.core.event_data import AgentData, AgentFailureKind
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, with_node_names
@@ -80,7 +80,7 @@ class LivenessMonitor:
         kind = Kind.AGENT_UNREACHABLE if unreachable and replica.state in RANKS_RUN else Kind.AGENT_LOST
         problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
         problem = with_node_names(problem, self._supervisor.state.nodes)
-        agent: Agent = {"step": peer.step, "index": peer.index, "host": peer.host}
+        agent: AgentData = {"step": peer.step, "index": peer.index, "host": peer.host}
         if kind is Kind.AGENT_UNREACHABLE and self._peers.jit_states(replica):
             agent["survivors_armed"] = True
             self._peers.send_to_replica(replica, {"type": "early_jit"})

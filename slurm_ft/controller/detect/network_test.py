@@ -18,7 +18,7 @@ from slurm_ft.core import network_faults
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import step_environment
 
 PAIR_TIMEOUT = 30.0
@@ -27,7 +27,7 @@ PAIR_TIMEOUT = 30.0
 @dataclass
 class NetworkTests:
     spec: RunSpec
-    allocation: Allocation | None
+    allocation: JobAllocation | None
     supervisor: Supervisor
     spawn: Spawn
     _running: set[int] = field(default_factory=set)  # replicas
@@ -41,7 +41,7 @@ class NetworkTests:
     def _is_due(self, replica: Replica) -> bool:
         return replica.state in network_faults.IDLE and network_faults.needs_test(replica, self.supervisor.state)
 
-    async def _run(self, replica: Replica, allocation: Allocation) -> None:
+    async def _run(self, replica: Replica, allocation: JobAllocation) -> None:
         from slurm_ft.health import isolation, pairs
 
         # Only a third node can tell two apart. Those of other replicas have no GPU memory to spare.

@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft.run_folder import linked_files
-from slurm_ft.train.replicas.lighthouse import Status, fetch_status
+from slurm_ft.train.replicas.lighthouse import LighthouseStatus, fetch_status
 from slurm_ft.train.runtime.session import session_id
 
 MARGIN = 100
@@ -126,7 +126,7 @@ def _filled_quorum(torchft: ModuleType, address: str, client: Any, placeholders:
         # time out before it has arrived.
         for tries in range(MAX_TRIES):
             wait([pool.submit(lighthouse.quorum, name, REGISTER_TIMEOUT * 2**tries) for name in missing])
-            status = fetch_status(address, RPC_TIMEOUT.total_seconds()) or Status()
+            status = fetch_status(address, RPC_TIMEOUT.total_seconds()) or LighthouseStatus()
             missing = [name for name in missing if name not in status.heartbeats]
             if not missing:
                 break

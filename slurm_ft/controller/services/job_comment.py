@@ -13,7 +13,7 @@ from slurm_ft.controller.services.notify import FINAL_TIMEOUT
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import UsageError
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
@@ -45,7 +45,7 @@ class JobComment:
     `ends` is the Unix time of the job's time limit, if Slurm reports one.
     """
 
-    def __init__(self, allocation: Allocation | None, client: SlurmClient | None = None) -> None:
+    def __init__(self, allocation: JobAllocation | None, client: SlurmClient | None = None) -> None:
         self._job = "" if allocation is None else allocation.slurm_id
         self._client = client or SlurmClient(timeout=SLURM_TIMEOUT)
         self._allowed = True

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Any
 
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import KeeperRequest, Launcher, StepHandle
+from slurm_ft.launch.base import KeeperStepRequest, Launcher, StepHandle
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -36,7 +36,7 @@ class Keepers:
     """Runs the keepers, with at most MAX_STARTS launches. A keeper's failure is recorded, and never stops the
     training."""
 
-    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
+    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: RecordEvent) -> None:
         self._paths = paths
         self._spec = spec
         self._record = record
@@ -99,8 +99,8 @@ class Keepers:
         ]
         return [host for host in (*hosts, *state.spares) if host not in state.removed]
 
-    def _request(self, hosts: list[str], start: int) -> KeeperRequest:
-        return KeeperRequest(self._paths, tuple(hosts), start, self._spec.policy.orphan_timeout, self.copies)
+    def _request(self, hosts: list[str], start: int) -> KeeperStepRequest:
+        return KeeperStepRequest(self._paths, tuple(hosts), start, self._spec.policy.orphan_timeout, self.copies)
 
     def _launch(self, hosts: list[str]) -> None:
         self._starts += 1

@@ -8,7 +8,7 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 
 from slurm_ft.core.spec import HostSpec
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import aio
 from slurm_ft.util.own_python import own_python
@@ -22,7 +22,12 @@ class NodeRecords:
     """Runs the writer, if the site collects records and the user has not opted out."""
 
     def __init__(
-        self, paths: RunPaths, host: HostSpec, session: str, allocation: Allocation | None, note: Callable[[str], None]
+        self,
+        paths: RunPaths,
+        host: HostSpec,
+        session: str,
+        allocation: JobAllocation | None,
+        note: Callable[[str], None],
     ) -> None:
         self._paths = paths
         self._directory = host.node_records if host.share_records else ""

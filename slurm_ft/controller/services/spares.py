@@ -10,12 +10,12 @@ import os
 from collections.abc import Callable, Mapping
 
 from slurm_ft import env
-from slurm_ft.core.event_data import Record
+from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.link_blame import retry_delay
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
-from slurm_ft.launch.base import Allocation, Launcher
+from slurm_ft.launch.base import JobAllocation, Launcher
 from slurm_ft.launch.health_check import check_host
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.run_folder.event_log import Clock
@@ -43,7 +43,7 @@ NEVER_PROBED = 0, 0.0
 class SpareWatch:
     """Runs the health check on idle spare nodes. One that fails is not used for recovery until it passes again."""
 
-    def __init__(self, spec: RunSpec, launcher: Launcher, state: Callable[[], RunState], record: Record) -> None:
+    def __init__(self, spec: RunSpec, launcher: Launcher, state: Callable[[], RunState], record: RecordEvent) -> None:
         self._spec = spec.host
         self._launcher = launcher
         self._state = state
@@ -85,10 +85,10 @@ class ReturnWatch:
 
     def __init__(
         self,
-        allocation: Allocation | None,
+        allocation: JobAllocation | None,
         clock: Clock,
         state: Callable[[], RunState],
-        record: Record,
+        record: RecordEvent,
         min_replicas: int,
     ) -> None:
         self._min_replicas = min_replicas
@@ -176,7 +176,7 @@ def _next_probe_time(since: float, probes: tuple[int, float] | None, max_backoff
     return last + min(FIRST_PROBE_DELAY * 2.0 ** min(failures, 30), max_backoff)
 
 
-def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
+def probe_argv(allocation: JobAllocation | None, host: str) -> list[str]:
     """Returns a command that succeeds if the node's slurmd responds and the node can import slurm-ft."""
     argv = [*own_python(), "-c", "import slurm_ft.agent.main"]
     if allocation is None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Allocation, Ended, StepHandle
+from slurm_ft.launch.base import Ended, JobAllocation, StepHandle
 from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.keeper import LocalKeeper
 from slurm_ft.launch.process import WatchedProcess
@@ -86,7 +86,7 @@ class Staging:
         paths: RunPaths,
         spec: RunSpec,
         copy: str,
-        allocation: Allocation | None,
+        allocation: JobAllocation | None,
         note: Callable[[str], None],
         changed: Callable[[], None],
     ) -> None:

@@ -18,7 +18,7 @@ class StepFailed(Exception):
     """A rank has reported an error, crashed or hung."""
 
 
-class Step:
+class HealJobStep:
     """A job step with `ranks` ranks on each of two nodes."""
 
     def __init__(self, argv: Sequence[str], environ: Mapping[str, str], ranks: int) -> None:

@@ -21,11 +21,11 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.health.heals.report import HealReport, Timing
-from slurm_ft.health.heals.step import Step, StepFailed
+from slurm_ft.health.heals.step import HealJobStep, StepFailed
 from slurm_ft.health.isolation import Pair
 from slurm_ft.health.pairs import pair_argv
 from slurm_ft.health.software import python_on_path
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import step_environment
 from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.util import secrets
@@ -42,14 +42,14 @@ ROUNDS = 3
 FIND_PACKAGES = "import importlib.util, sys; sys.exit(not all(map(importlib.util.find_spec, ['torch', 'torchft'])))"
 
 
-def time_heals(allocation: Allocation, pair: Pair, environ: Mapping[str, str], timeout: float) -> HealReport:
+def time_heals(allocation: JobAllocation, pair: Pair, environ: Mapping[str, str], timeout: float) -> HealReport:
     """Allows `timeout` seconds for each setting. Failures become part of the report."""
     python = next(filter(_has_torchft, (python_on_path(), sys.executable)), None)
     if python is None:
         return HealReport(problem=f"{python_on_path()} lacks torch or torchft (see `slurm-ft docs install`)")
     program = [python, BOOTSTRAP, "-m", "slurm_ft.health.heals.rank", "cuda" if allocation.gpus_per_host else "cpu"]
     argv = pair_argv(allocation, "sft-check-heal", pair, program, STEP_MINUTES)
-    step = Step(argv, {**step_environment(environ, ""), "PYTHONSAFEPATH": "1"}, allocation.gpus_per_host or 1)
+    step = HealJobStep(argv, {**step_environment(environ, ""), "PYTHONSAFEPATH": "1"}, allocation.gpus_per_host or 1)
     configured = environ.get(env.STATE_TRANSPORT, "")
     fabric = configured if configured.startswith("fabric:") else "fabric"
     return asyncio.run(Timer(step, timeout).time_all(fabric))
@@ -62,7 +62,7 @@ def _has_torchft(python: str) -> bool:
 
 
 class Timer:
-    def __init__(self, step: Step, timeout: float) -> None:
+    def __init__(self, step: HealJobStep, timeout: float) -> None:
         self._step = step
         self._timeout = timeout
         self._max_bytes = MIN_BYTES

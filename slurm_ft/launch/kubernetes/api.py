@@ -40,7 +40,7 @@ WATCH_SECONDS = 300
 POD_NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
-class Refused(UsageError):
+class RequestRefused(UsageError):
     """The API server rejected a request with the HTTP status `status`."""
 
     def __init__(self, status: int, message: str, hint: str, is_quota_exceeded: bool = False) -> None:
@@ -88,7 +88,7 @@ class Api:
         self._timeout = urllib3.Timeout
 
     def create(self, manifest: Manifest) -> Manifest:
-        """Creates an object and returns the server's version. Raises Refused with status 409 if it exists."""
+        """Creates an object and returns the server's version. Raises RequestRefused with status 409 if it exists."""
         for delay in CONFLICT_DELAYS:
             with contextlib.suppress(Conflict):
                 return dict(self._json("POST", manifest["kind"], "create", body=manifest))
@@ -224,7 +224,7 @@ class Api:
         if response.status == 404 and name:
             raise FileNotFoundError(message)
         description, hint = describe_refusal(response.status, message, action, self.namespace)
-        raise Refused(response.status, description, hint, "exceeded quota" in message)
+        raise RequestRefused(response.status, description, hint, "exceeded quota" in message)
 
 
 def default_namespace() -> str:

@@ -23,7 +23,7 @@ from typing import Any
 from slurm_ft import __version__
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
-from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
+from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
 from slurm_ft.launch.kubernetes.entry import SECRET_DIR
 from slurm_ft.launch.kubernetes.head_pod import job_result
 from slurm_ft.launch.kubernetes.manifests import (
@@ -76,7 +76,7 @@ EXIT_ON_SIGTERM = "trap 'exit 143' TERM"
 
 
 @dataclass(frozen=True)
-class Request:
+class ObjectRequest:
     """The objects to create for a run. `account` names an existing ServiceAccount, or is '' to create one."""
 
     run: str
@@ -111,7 +111,7 @@ def prepare(
     tail: str = "",
     account: str = "",
     verbose: bool = False,
-) -> Request:
+) -> ObjectRequest:
     """Builds a run's Job and Secrets without contacting the cluster. Raises UsageError."""
     run = f"{object_name(spec.name)}-{secrets.token_hex(3)}"
     mounts = [PurePosixPath(path) for _, path in options.volumes]
@@ -149,7 +149,7 @@ def prepare(
     argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), *head_args]
     job = head_job(options, run, account or APP_NAME, argv)
     mount_package(job["spec"]["template"], package_secrets)  # all other pods use what this one has installed
-    return Request(
+    return ObjectRequest(
         run=run,
         run_dir=str(folder),
         job=job,
@@ -228,8 +228,8 @@ def generate_keys() -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in paths.secret.iterdir()}
 
 
-def submit(request: Request, api: Api) -> None:
-    """Creates the run's objects, and deletes them again if that fails. Raises Refused or Busy."""
+def submit(request: ObjectRequest, api: Api) -> None:
+    """Creates the run's objects, and deletes them again if that fails. Raises RequestRefused or Busy."""
     if not request.account:
         _create_rbac(api)
     job = copy.deepcopy(request.job)
@@ -256,7 +256,7 @@ def _create_rbac(api: Api) -> None:
     for manifest in rbac_manifests(api.namespace):
         try:
             api.create(manifest)
-        except Refused as error:
+        except RequestRefused as error:
             if error.status == HTTPStatus.CONFLICT:  # it exists
                 if manifest["kind"] == "Role":
                     _extend_role(api, manifest)
@@ -266,12 +266,12 @@ def _create_rbac(api: Api) -> None:
             if _exists(api, manifest):
                 continue
             hint = "ask the namespace's administrator to apply the output of `--dry-run`, or pass --service-account"
-            raise Refused(error.status, error.message, hint) from None
+            raise RequestRefused(error.status, error.message, hint) from None
 
 
 def _extend_role(api: Api, role: Manifest) -> None:
     """Adds the rules that the Role of an earlier release lacks. If that is not allowed, the run warns about them."""
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefused):
         rules = (api.get("Role", APP_NAME) or {}).get("rules") or []
         if missing := [rule for rule in role["rules"] if rule not in rules]:
             api.patch("Role", APP_NAME, {"rules": rules + missing})
@@ -279,7 +279,7 @@ def _extend_role(api: Api, role: Manifest) -> None:
 
 def _exists(api: Api, manifest: Manifest) -> bool:
     """Returns whether an object exists. An administrator may have created one that the user cannot create."""
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefused):
         return api.get(manifest["kind"], manifest["metadata"]["name"]) is not None
     return True  # not allowed to check; the head reports it if the object is missing
 
@@ -336,7 +336,7 @@ def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
 
 def _kubelet_warning(api: Api, name: str) -> str:
     """Returns a pending pod's last warning, or ''. Its status does not show a volume or a network that fails."""
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefused):
         events = (item for item in api.events(name) if item.get("reason", "").startswith("Failed"))
         messages = [item["message"] for item in events if item["reason"] != "FailedScheduling"]
         return f"pod {name} has not started: {shorten(messages[-1])}" if messages else ""
@@ -345,7 +345,7 @@ def _kubelet_warning(api: Api, name: str) -> str:
 
 def _head_creation_error(api: Api, run: str) -> str:
     """Returns why the Job cannot create the head pod, or '' if no such event is visible."""
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefused):
         failed = [item["message"] for item in api.events(run) if item.get("reason") == "FailedCreate"]
         return describe_head_failure(failed[-1], api.namespace) if failed else ""
     return ""
@@ -364,6 +364,6 @@ def _show_log(api: Api, pod: Manifest, shown: dict[str, int], show: Callable[[st
             raise
     except FileNotFoundError:  # the pod has just been deleted
         return
-    except Refused as error:
+    except RequestRefused as error:
         if error.status != 400:  # 400: its container never started, or is already removed
             raise

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.launch.base import (
-    KeeperRequest,
+    KeeperStepRequest,
+    Launchable,
     Launcher,
-    Request,
     Service,
     Session,
     StandbyRequest,
     StepRequest,
-    Stopper,
-    Supervisor,
+    StopRequests,
+    SupervisorView,
 )
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
@@ -49,14 +49,14 @@ class KubernetesLauncher(Launcher):
         self._watch: KubernetesWatch | None = None
         self._without_room: set[tuple[str, ...]] = set()  # job steps, by their hosts, that found no other node
 
-    def watch(self, paths: RunPaths, supervisor: Supervisor, stopper: Stopper, epoch: int) -> list[Service]:
+    def watch(self, paths: RunPaths, supervisor: SupervisorView, stopper: StopRequests, epoch: int) -> list[Service]:
         self._watch = KubernetesWatch(paths, self._spec, self, supervisor, stopper, epoch)
         return [self._watch.run]
 
     def is_usable(self, standby: StandbyRequest) -> bool:
         return self._watch is None or self._watch.is_usable(standby)
 
-    def launch(self, request: Request) -> KubernetesStep:
+    def launch(self, request: Launchable) -> KubernetesStep:
         """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
         manifests = self._manifests(request)
         nodes = self._watch.avoided_nodes() if self._watch else frozenset()
@@ -74,19 +74,19 @@ class KubernetesLauncher(Launcher):
     def health_check_command(self, host: str, command: str) -> None:
         """Returns None: a spare's GPUs belong to its standby agent, which runs the health check itself."""
 
-    def adopt(self, request: Request, pid: int) -> KubernetesStep:
+    def adopt(self, request: Launchable, pid: int) -> KubernetesStep:
         return KubernetesStep(self.api, self.pods, self._manifests(request), self.note, new=False)
 
-    def _manifests(self, request: Request) -> list[Manifest]:
+    def _manifests(self, request: Launchable) -> list[Manifest]:
         return [
             step_pod(self._template, name, request.name, host, self._command(request, host), os.environ)
             for host, name in pod_names(self.run, request).items()
         ]
 
-    def _command(self, request: Request, host: str) -> list[str]:
+    def _command(self, request: Launchable, host: str) -> list[str]:
         agent = [*request.agent_argv(), f"--host={host}"]
         keeper_argv: list[str] = []
         if self._spec.replica.keeper != "off":
-            keeper = KeeperRequest(request.paths, (host,), 1, self._spec.policy.orphan_timeout)
+            keeper = KeeperStepRequest(request.paths, (host,), 1, self._spec.policy.orphan_timeout)
             keeper_argv = ["--", *keeper.agent_argv(), f"--host={host}"]
         return [*own_python(), "-m", ENTRY, str(request.log), "--", *agent, *keeper_argv]

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch.base import Request
+from slurm_ft.launch.base import Launchable
 from slurm_ft.launch.kubernetes.api import Api, Busy, WatchExpired
 from slurm_ft.launch.kubernetes.manifests import Manifest
 
@@ -24,7 +24,7 @@ class LoopClosed(Exception):
     """The event loop that receives pod updates has closed."""
 
 
-def pod_names(run: str, request: Request) -> dict[str, str]:
+def pod_names(run: str, request: Launchable) -> dict[str, str]:
     """Maps each node of a job step to the name of its pod."""
     step = f"{run}-{request.name.removeprefix('sft-')}"
     return {host: step if len(request.hosts) == 1 else f"{step}-{index}" for index, host in enumerate(request.hosts)}

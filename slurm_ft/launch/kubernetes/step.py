@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.coupling import CoupledStep
-from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
+from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
 from slurm_ft.launch.kubernetes.manifests import CANCELLED, KILL_GRACE, Manifest
 from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_unschedulable, node_of, pending_reason
@@ -126,7 +126,7 @@ class KubernetesStep(CoupledStep):
                 except Busy as error:
                     self._report(error.message)
                     await self._pause(max(RETRY_DELAY, error.retry_after))
-                except Refused as error:
+                except RequestRefused as error:
                     if not error.is_quota_exceeded:
                         return Ended(EXIT_LAUNCH, error.message)
                     self._report(error.message)
@@ -137,7 +137,7 @@ class KubernetesStep(CoupledStep):
         """Creates a pod, or returns it if an earlier request created it but lost the response."""
         try:
             return self._api.create(manifest)
-        except Refused as error:
+        except RequestRefused as error:
             if error.status != 409:
                 raise
             if existing := self._api.get("Pod", manifest["metadata"]["name"]):
@@ -172,7 +172,7 @@ class KubernetesStep(CoupledStep):
     async def _delete(self, grace: int | None) -> None:
         """Requests deletion of the pods. Errors are ignored, because `wait` repeats the request."""
         for name in self._manifests:
-            with contextlib.suppress(Busy, Refused):
+            with contextlib.suppress(Busy, RequestRefused):
                 if grace is None:  # it would look like a preemption
                     await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {CANCELLED: "true"}}})
                 await asyncio.to_thread(self._api.delete, "Pod", name, grace)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
+from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
 from slurm_ft.launch.kubernetes.entry import KEEP_RUNNING
 from slurm_ft.launch.kubernetes.manifests import HEAD, MAY_EXIT, POD_NAME, RUN, STEP, Manifest
 from slurm_ft.launch.kubernetes.status import final_condition, is_disrupted, is_evicted, is_suspended, is_terminating
@@ -77,7 +77,7 @@ def run_outlasts(api: Api, pod: Manifest) -> bool:
     """
     try:
         job = api.get("Job", pod["metadata"]["labels"][RUN])
-    except Refused:
+    except RequestRefused:
         return is_disrupted(pod)
     return job is not None and not is_terminating(job) and not final_condition(job)
 

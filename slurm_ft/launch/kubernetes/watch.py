@@ -13,8 +13,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, Replica, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.launch.base import StandbyRequest, StepRequest, Stopper, Supervisor
-from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
+from slurm_ft.launch.base import StandbyRequest, StepRequest, StopRequests, SupervisorView
+from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, KILL_GRACE, MAY_EXIT, STEP, Manifest
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, is_terminating, node_of
@@ -43,8 +43,8 @@ class KubernetesWatch:
         paths: RunPaths,
         spec: RunSpec,
         launcher: PodSource,
-        supervisor: Supervisor,
-        stopper: Stopper,
+        supervisor: SupervisorView,
+        stopper: StopRequests,
         epoch: int,
     ) -> None:
         self._paths = paths
@@ -81,7 +81,7 @@ class KubernetesWatch:
                     self._stopper.stop("the Job was suspended", EXIT_TRY_AGAIN)
             except Busy as error:
                 await asyncio.sleep(error.retry_after)
-            except Refused as error:
+            except RequestRefused as error:
                 effect = "suspending the Job will not stop this run, and a deleted pod will not save"
                 self._supervisor.note(f"{effect}: {error.message}; {error.hint}")
                 await asyncio.sleep(REFUSED_INTERVAL)
@@ -89,7 +89,7 @@ class KubernetesWatch:
 
     async def _watch_pods(self) -> None:
         while True:
-            with contextlib.suppress(Busy, Refused):  # the next scan repeats the request
+            with contextlib.suppress(Busy, RequestRefused):  # the next scan repeats the request
                 await self.scan()
             await asyncio.sleep(POD_INTERVAL)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.launch.base import KEEPER_MODULE, Ended, KeeperRequest, Launcher, Request
+from slurm_ft.launch.base import KEEPER_MODULE, Ended, KeeperStepRequest, Launchable, Launcher
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper, start_service
@@ -42,34 +42,34 @@ class LocalLauncher(Launcher):
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [[host] for host in hosts]
 
-    def start_keepers(self, request: KeeperRequest) -> LocalKeeper:
+    def start_keepers(self, request: KeeperStepRequest) -> LocalKeeper:
         return start_local_keeper(request)
 
-    def adopt_keepers(self, request: KeeperRequest, pid: int) -> LocalKeeper:
+    def adopt_keepers(self, request: KeeperStepRequest, pid: int) -> LocalKeeper:
         return LocalKeeper(watch_if_same(pid, KEEPER_MODULE))
 
-    def launch(self, request: Request) -> LocalStep:
+    def launch(self, request: Launchable) -> LocalJobStep:
         agent = start_argv(self._staging_dir, request.agent_argv())
         argv = start_argv(self._staging_dir, [*own_python(), "-m", STEP_MODULE, *request.hosts, "--", *agent])
-        return LocalStep(request, start_service(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log))
+        return LocalJobStep(request, start_service(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log))
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         return check_argv(command), check_environment({**os.environ, env.HOST: host})
 
-    def adopt(self, request: Request, pid: int) -> LocalStep:
+    def adopt(self, request: Launchable, pid: int) -> LocalJobStep:
         alive = _Member.find(pid, _step_marker(request)) is not None
-        return LocalStep(request, WatchedProcess(pid if alive else 0), pid)
+        return LocalJobStep(request, WatchedProcess(pid if alive else 0), pid)
 
 
-def _step_marker(request: Request) -> str:
+def _step_marker(request: Launchable) -> str:
     """Returns the environment value that identifies the processes of this job step."""
     return f"{request.paths.root}#{request.name}#"  # the final '#' keeps a marker from being another's prefix
 
 
-class LocalStep(CoupledStep):
+class LocalJobStep(CoupledStep):
     """A job step on this machine. `pid` is its first process, the parent of its agents."""
 
-    def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
+    def __init__(self, request: Launchable, leader: WatchedProcess, pid: int = 0) -> None:
         self.pid = pid or leader.pid
         self._marker = _step_marker(request)
         self._request = request

@@ -19,7 +19,7 @@ import subprocess
 from collections.abc import Sequence
 
 from slurm_ft.errors import LaunchError, SlurmFTError
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.detached import detach_srun
 from slurm_ft.launch.slurm.srun_command import (
     HOLDER_NAME,
@@ -39,7 +39,7 @@ CHOOSES_GPUS = re.compile("gpu|gres|tres")
 """Matches the srun options with which a user may have asked for fewer GPUs."""
 
 
-def ensure_all_gpus(allocation: Allocation, hosts: Sequence[str]) -> bool:
+def ensure_all_gpus(allocation: JobAllocation, hosts: Sequence[str]) -> bool:
     """Starts the holder if it is needed, and returns whether it did. Raises LaunchError if GPUs are still missing."""
     options, _ = srun_syntax.split(allocation.options)
     if allocation.gpus_per_host < 2 or any(map(CHOOSES_GPUS.search, options)):
@@ -59,7 +59,7 @@ def ensure_all_gpus(allocation: Allocation, hosts: Sequence[str]) -> bool:
     )
 
 
-def release_holder(allocation: Allocation) -> None:
+def release_holder(allocation: JobAllocation) -> None:
     """Ends the holder, which keeps any later srun without `--overlap` waiting."""
     client = SlurmClient()
     with contextlib.suppress(SlurmFTError):
@@ -70,7 +70,7 @@ def release_holder(allocation: Allocation) -> None:
                 client.signal_step(job, int(number), signal.SIGKILL)
 
 
-def _short_nodes(allocation: Allocation, hosts: Sequence[str]) -> dict[str, int]:
+def _short_nodes(allocation: JobAllocation, hosts: Sequence[str]) -> dict[str, int]:
     """Returns the GPU count of each node where a job step gets too few. A node that does not answer is left out."""
     options = (*allocation.gpus, NO_FABRIC, *PROBE_OPTIONS)
     argv = helper_argv(allocation, "sft-check-gpus", hosts, ["/bin/sh", "-c", REPORT_GPUS], *options)
@@ -86,7 +86,7 @@ def _short_nodes(allocation: Allocation, hosts: Sequence[str]) -> dict[str, int]
     return {host: count for host, count in counts.items() if count < allocation.gpus_per_host}
 
 
-def _start_holder(allocation: Allocation, hosts: Sequence[str]) -> None:
+def _start_holder(allocation: JobAllocation, hosts: Sequence[str]) -> None:
     """Returns once the holder runs or has failed. It has no srun client, so that it outlives the head's node."""
     with subprocess.Popen(
         holder_argv(allocation, hosts),

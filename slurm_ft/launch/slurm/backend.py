@@ -14,7 +14,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.backend import Backend, HeadRequest
-from slurm_ft.launch.base import Allocation, Launcher, Request, Session
+from slurm_ft.launch.base import JobAllocation, Launchable, Launcher, Session
 from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.slurm import srun_command
 from slurm_ft.run_folder.paths import RunPaths
@@ -33,7 +33,7 @@ class SlurmBackend(Backend):
 
         return SrunLauncher(allocation_of(spec, session), session.copy, spec.policy.launch_timeout)
 
-    def step_argv(self, request: Request, spec: RunSpec, staging_dir: str) -> list[str]:
+    def step_argv(self, request: Launchable, spec: RunSpec, staging_dir: str) -> list[str]:
         allocation = srun_command.allocation_from(os.environ, spec.host.srun_args)
         return srun_command.step_argv(request, allocation, staging_dir)
 
@@ -108,12 +108,12 @@ class SlurmBackend(Backend):
         return f"sbatch's --exclude={host}"
 
 
-def allocation_of(spec: RunSpec, session: Session) -> Allocation:
+def allocation_of(spec: RunSpec, session: Session) -> JobAllocation:
     """Returns the session's job, with the run's extra srun options."""
     return replace(session.allocation, options=tuple(spec.host.srun_args))
 
 
-def _confirmed_array_task(allocation: Allocation) -> str:
+def _confirmed_array_task(allocation: JobAllocation) -> str:
     """Returns the job's array task ID, or ''.
 
     Checks with Slurm, because a job submitted from an array task may have inherited that task's variables.

@@ -23,7 +23,15 @@ from functools import partial
 from slurm_ft import env
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
-from slurm_ft.launch.base import KEEPER_MODULE, Allocation, Ended, KeeperRequest, Launcher, Request, StandbyRequest
+from slurm_ft.launch.base import (
+    KEEPER_MODULE,
+    Ended,
+    JobAllocation,
+    KeeperStepRequest,
+    Launchable,
+    Launcher,
+    StandbyRequest,
+)
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
@@ -75,11 +83,11 @@ RATE_LIMITED = "Slurm limits the rate of requests (rl_enable)"
 
 class SrunLauncher(Launcher):
     can_probe_hosts = True
-    allocation: Allocation
+    allocation: JobAllocation
 
     def __init__(
         self,
-        allocation: Allocation,
+        allocation: JobAllocation,
         staging_dir: str = "",
         launch_timeout: float = math.inf,
         environ: Mapping[str, str] | None = None,
@@ -99,7 +107,7 @@ class SrunLauncher(Launcher):
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [list(hosts)]
 
-    def start_keepers(self, request: KeeperRequest) -> SrunStep:
+    def start_keepers(self, request: KeeperStepRequest) -> SrunStep:
         self._budget.spend(SRUN_RPCS)
         return launch_service_step(request, self.allocation)
 
@@ -107,10 +115,10 @@ class SrunLauncher(Launcher):
         self._budget.spend(SRUN_RPCS)
         return launch_service_step(request, self.allocation)
 
-    def adopt_keepers(self, request: KeeperRequest, pid: int) -> SrunStep:
+    def adopt_keepers(self, request: KeeperStepRequest, pid: int) -> SrunStep:
         return SrunStep(request, StepListing(self.allocation.slurm_id), watch_if_same(pid, KEEPER_MODULE))
 
-    def launch(self, request: Request) -> SrunStep:
+    def launch(self, request: Launchable) -> SrunStep:
         self._budget.spend(SRUN_RPCS)
         environ = step_environment(self._environ or os.environ, str(request.paths.root))
         try:
@@ -126,13 +134,13 @@ class SrunLauncher(Launcher):
         argv = helper_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
-    def adopt(self, request: Request, pid: int) -> SrunStep:
+    def adopt(self, request: Launchable, pid: int) -> SrunStep:
         return SrunStep(
             request, self._listing, watch_if_same(pid, f"--job-name={step_name(request.name)}"), coupled=True
         )
 
 
-def launch_service_step(request: Request, allocation: Allocation) -> SrunStep:
+def launch_service_step(request: Launchable, allocation: JobAllocation) -> SrunStep:
     """Starts a job step for keepers or a similar service. Raises LaunchError if srun cannot start."""
     environ = step_environment(os.environ, str(request.paths.root))
     client = start_service(keeper_argv(request, allocation), environ, request.log)
@@ -198,7 +206,7 @@ class SrunStep(CoupledStep):
 
     def __init__(
         self,
-        request: Request,
+        request: Launchable,
         listing: StepListing,
         client: WatchedProcess,
         coupled: bool = False,
@@ -278,7 +286,7 @@ class SrunStep(CoupledStep):
         return Ended(None, "the job step's agents exited" if self._agents_exited else "the job step was cancelled")
 
     async def terminate(self) -> None:
-        await self._cancel(self.request.stop_signal if isinstance(self.request, KeeperRequest) else signal.SIGTERM)
+        await self._cancel(self.request.stop_signal if isinstance(self.request, KeeperStepRequest) else signal.SIGTERM)
 
     async def kill(self, unreachable: bool = False) -> None:
         self._kill = _Kill.UNREACHABLE if unreachable else _Kill.AWAIT_REMOVAL

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch.base import Allocation, Request
+from slurm_ft.launch.base import JobAllocation, Launchable
 from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.settings import config
 from slurm_ft.slurm import srun_syntax
@@ -54,7 +54,7 @@ HOLDER_NAME = "sft-hold-cores"
 
 
 def srun_argv(
-    allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
+    allocation: JobAllocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
 ) -> list[str]:
     """Returns the srun command line that runs `argv` once on each of `hosts`.
 
@@ -94,7 +94,7 @@ def would_serve_mpi(option: str, environ: Mapping[str, str], settings: Mapping[s
 
 
 def helper_argv(
-    allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
+    allocation: JobAllocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
 ) -> list[str]:
     """Returns `srun_argv` for a probe or service whose output slurm-ft parses.
 
@@ -109,7 +109,7 @@ def step_name(name: str) -> str:
     return f"{name}@{os.environ[env.MESH_ID]}" if env.MESH_ID in os.environ else name
 
 
-def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
+def step_argv(request: Launchable, allocation: JobAllocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
     options: tuple[str, ...]
     if len(request.hosts) == 1:
@@ -122,7 +122,7 @@ def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -
     return srun_argv(allocation, step_name(request.name), request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
-def keeper_argv(request: Request, allocation: Allocation) -> list[str]:
+def keeper_argv(request: Launchable, allocation: JobAllocation) -> list[str]:
     """Returns the srun command line for keepers, or for another service that runs beside the replicas.
 
     This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup. It shares all
@@ -133,14 +133,14 @@ def keeper_argv(request: Request, allocation: Allocation) -> list[str]:
     return helper_argv(allocation, step_name(request.name), request.hosts, request.agent_argv(), *options, cpus=cpus)
 
 
-def holder_argv(allocation: Allocation, hosts: Sequence[str]) -> list[str]:
+def holder_argv(allocation: JobAllocation, hosts: Sequence[str]) -> list[str]:
     """Returns the srun command line of an idle job step that takes all of the job's cores for itself (all_gpus.py)."""
     options = ("--gres=none", NO_FABRIC, "--no-kill", "--immediate=10", *INDEPENDENT_TASKS)
     argv = helper_argv(allocation, HOLDER_NAME, hosts, ["/bin/sh", "-c", "echo; exec sleep infinity"], *options)
     return [word for word in argv if word != "--overlap" and not word.startswith("--cpus-per-task=")]
 
 
-def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
+def sbcast_argv(allocation: JobAllocation, source: str, target: str) -> list[str]:
     """Returns the sbcast command line that copies a file to each node's local disk.
 
     It overwrites the target, because the nodes of a devcluster share one disk.
@@ -148,7 +148,7 @@ def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
     return ["sbcast", f"--jobid={allocation.job_id}", "--force", "--compress", source, target]
 
 
-def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]) -> list[str]:
+def head_argv(host: str, epoch: int, allocation: JobAllocation, argv: Sequence[str]) -> list[str]:
     """Returns the srun command line that starts a head in its own job step.
 
     The head shares all of the node's CPUs with the agent there, and gets no GPUs.
@@ -169,14 +169,14 @@ def _is_inherited(name: str) -> bool:
     return not may_be_an_option or name in INHERITED_VARIABLES or bool(JOB_INFO_VARIABLES.fullmatch(name))
 
 
-def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> Allocation:
+def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> JobAllocation:
     """Builds the Allocation from the batch step's environment.
 
     The CPU count is that of the smallest node, because a job step requests the same number on every node.
     """
     cpus = environ.get("SLURM_JOB_CPUS_PER_NODE") or environ.get("SLURM_CPUS_ON_NODE") or "1"
     gpus = environ.get("SLURM_GPUS_ON_NODE", "")
-    return Allocation(
+    return JobAllocation(
         job_id=environ["SLURM_JOB_ID"],
         cpus_per_host=min(int(part.partition("(")[0]) for part in cpus.split(",")),  # format: `72(x2),36`
         gpus_per_host=int(gpus) if gpus.isdigit() else 0,
@@ -185,7 +185,7 @@ def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> 
     )
 
 
-def site_allocation(environ: Mapping[str, str]) -> Allocation:
+def site_allocation(environ: Mapping[str, str]) -> JobAllocation:
     """Returns the current Allocation, with the srun options from the `srun_args` setting."""
     return allocation_from(environ, config.settings(environ, Path.cwd()).get_list("srun_args"))
 

@@ -15,9 +15,9 @@ from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, LaunchError
 from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh.actors import requests
 from slurm_ft.mesh.actors.paths import worker_log
-from slurm_ft.mesh.actors.recorder import History
+from slurm_ft.mesh.actors.recorder import MeshRecorder
 from slurm_ft.mesh.actors.run_files import RunFiles
-from slurm_ft.mesh.actors.supervisor import Supervisor
+from slurm_ft.mesh.actors.supervisor import ActorSupervisor
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.runtime import STOP_GRACE, Runtime
 from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState
@@ -47,8 +47,8 @@ class ActorRuntime(Runtime):
         super().__init__(mesh_state)
         self._temporary = temporary
         self._files = files
-        self._history = History(mesh_state, files, mesh_id)
-        self.supervisor = Supervisor(mesh_state, self.router, self._history, mesh_id, launcher, owner, fault_hook)
+        self._history = MeshRecorder(mesh_state, files, mesh_id)
+        self.supervisor = ActorSupervisor(mesh_state, self.router, self._history, mesh_id, launcher, owner, fault_hook)
         self.supervisor.stops_if_job_ends = self._stop_if_job_ends
         self._why_job_ends = why_job_ends
         self.handlers = self.supervisor.handlers

@@ -42,7 +42,7 @@ LOG_READ_TIMEOUT = 0.2
 IS_UP = RANKS_RUN | {State.FINISHED}
 
 
-class History:
+class MeshRecorder:
     """Runs on the mesh's event loop."""
 
     def __init__(self, mesh_state: MeshState, files: RunFiles, session: str) -> None:

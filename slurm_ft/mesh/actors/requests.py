@@ -8,7 +8,7 @@ from collections.abc import Callable
 from slurm_ft.controller.requests import InjectRequest
 from slurm_ft.core.events import Kind
 from slurm_ft.mesh.actors.ignored import REMEDY
-from slurm_ft.mesh.actors.recorder import History
+from slurm_ft.mesh.actors.recorder import MeshRecorder
 from slurm_ft.mesh.actors.run_files import RunFiles
 from slurm_ft.mesh.calls.state import MeshState, ProcessState
 from slurm_ft.wire.protocol import FaultRequest
@@ -18,7 +18,7 @@ FAULTS = ("kill", "term", "segv", "agent", "host", "partition")
 """The others need a controller, or cause a hang, which only the timeout of a call can detect."""
 
 
-async def serve(mesh_state: MeshState, files: RunFiles, history: History, stop: Callable[[], None]) -> None:
+async def serve(mesh_state: MeshState, files: RunFiles, history: MeshRecorder, stop: Callable[[], None]) -> None:
     """Runs until it is canceled."""
     while True:
         await files.publish(history.status())

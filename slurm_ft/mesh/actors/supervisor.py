@@ -25,7 +25,7 @@ from slurm_ft.errors import without_hints
 from slurm_ft.launch.base import Ended, Launcher, StepHandle
 from slurm_ft.mesh.actors.host_steps import HostStep, HostSteps, kill_step, monitor_heartbeats
 from slurm_ft.mesh.actors.paths import worker_log
-from slurm_ft.mesh.actors.recorder import History
+from slurm_ft.mesh.actors.recorder import MeshRecorder
 from slurm_ft.mesh.actors.trainings import Trainings
 from slurm_ft.mesh.calls.router import CallRouter
 from slurm_ft.mesh.calls.state import (
@@ -37,7 +37,7 @@ from slurm_ft.mesh.calls.state import (
     MeshState,
     ProcessState,
 )
-from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
+from slurm_ft.mesh.decisions import Action, Decision, MeshLoss, decide, decide_from_handler
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError, TrainingFinished
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.lifetime.own_job import OwnJob
@@ -65,14 +65,14 @@ STATE_AFTER = {
 """The state of a process after each action that does not restart it."""
 
 
-class Supervisor:
+class ActorSupervisor:
     """Supervises the nodes of one mesh. `owner` may define a `__supervise__(failure)` handler."""
 
     def __init__(
         self,
         mesh_state: MeshState,
         router: CallRouter,
-        history: History,
+        history: MeshRecorder,
         mesh_id: str,
         launcher: Launcher,
         owner: object,
@@ -219,7 +219,7 @@ class Supervisor:
             self._killed_at_stop.append(f"{self._state.extent.point(process.index)} on {slot.host}")
         if self._state.stopping or process.incarnation != header["incarnation"] or process.state in TERMINAL_STATES:
             return
-        loss = Loss(slot.number, process.index)
+        loss = MeshLoss(slot.number, process.index)
         if process.restart_requested:
             process.restart_requested = False
             self._execute(loss, Action.RESTART)
@@ -291,7 +291,7 @@ class Supervisor:
     def _on_host_lost(self, slot: MeshSlot, cause: str, silent: bool = False) -> None:
         if self._state.stopping or slot.state in (*TERMINAL_STATES, ProcessState.RECOVERING):
             return
-        loss = Loss(slot.number, None, silent, launch=slot.state is ProcessState.STARTING)
+        loss = MeshLoss(slot.number, None, silent, launch=slot.state is ProcessState.STARTING)
         slot.state = ProcessState.RECOVERING
         slot.peer = b""
         if alive := self._affected(loss):
@@ -300,7 +300,7 @@ class Supervisor:
         else:
             self._release_host(slot, ProcessState.REMOVED)
 
-    def _start_recovery(self, loss: Loss, work: Coroutine[Any, Any, None]) -> None:
+    def _start_recovery(self, loss: MeshLoss, work: Coroutine[Any, Any, None]) -> None:
         """Runs a recovery task. If the task raises, propagates the failure so that no call waits forever."""
 
         async def guarded() -> None:
@@ -314,7 +314,7 @@ class Supervisor:
         self._recoveries += 1
         self._steps.spawn(guarded())
 
-    async def _supervise(self, loss: Loss, failure: MeshFailure, output: str = "") -> None:
+    async def _supervise(self, loss: MeshLoss, failure: MeshFailure, output: str = "") -> None:
         """`output` is the end of the failed process's log."""
         slot = self._state.slots[loss.slot]
         affected = self._affected(loss)
@@ -347,12 +347,12 @@ class Supervisor:
                 self._state.restarts.append(decision.record(time.monotonic(), loss))
                 self._execute(loss, decision.action)
 
-    def _affected(self, loss: Loss) -> list[MeshProcess]:
+    def _affected(self, loss: MeshLoss) -> list[MeshProcess]:
         slot = self._state.slots[loss.slot]
         processes = self._state.processes_of(slot) if loss.index is None else [self._state.processes[loss.index]]
         return [process for process in processes if process.state is not ProcessState.REMOVED]
 
-    async def _decide(self, loss: Loss, failure: MeshFailure) -> Decision:
+    async def _decide(self, loss: MeshLoss, failure: MeshFailure) -> Decision:
         """Consults the user's handlers (newest first), then the owner, then the restart policy."""
         mesh_state = self._state
         hook = getattr(self._owner, "__supervise__", None)
@@ -365,7 +365,7 @@ class Supervisor:
                 return decision
         return self._decide_by_policy(loss)
 
-    def _decide_by_policy(self, loss: Loss) -> Decision:
+    def _decide_by_policy(self, loss: MeshLoss) -> Decision:
         mesh_state = self._state
         now = time.monotonic()
         replica = mesh_state.replica_of_slot(mesh_state.slots[loss.slot])
@@ -380,7 +380,7 @@ class Supervisor:
         progressed = now - self._history.seconds_since_progress(replica)
         return decide(now, loss, shared, mesh_state.policy, mesh_state.spare_count, progressed)
 
-    def _execute(self, loss: Loss, action: Action) -> None:
+    def _execute(self, loss: MeshLoss, action: Action) -> None:
         """Restarts a process or node. It does not charge the restart budget, so manual restarts use it too."""
         slot = self._state.slots[loss.slot]
         self._state.generation += 1
@@ -398,9 +398,9 @@ class Supervisor:
             self._history.replaced(slot, spare)
             slot.host = spare
         old = self._steps.retire(slot.number, unreachable=action is Action.REPLACE)
-        self._start_recovery(Loss(slot.number), self._relaunch(slot, old))
+        self._start_recovery(MeshLoss(slot.number), self._relaunch(slot, old))
 
-    def _give_up(self, loss: Loss, action: Action) -> None:
+    def _give_up(self, loss: MeshLoss, action: Action) -> None:
         state = STATE_AFTER[action]
         lost = self._affected(loss)
         affected = self._shrink_scope(loss) if action is Action.SHRINK else lost
@@ -440,7 +440,7 @@ class Supervisor:
         slot.peer = b""
         self._steps.retire(slot.number, unreachable=True)
 
-    def _shrink_scope(self, loss: Loss) -> list[MeshProcess]:
+    def _shrink_scope(self, loss: MeshLoss) -> list[MeshProcess]:
         """Returns the processes that `Action.SHRINK` removes: a replica, a node or a single process."""
         mesh_state = self._state
         if mesh_state.replicas > 1:
@@ -455,7 +455,7 @@ class Supervisor:
             slot = self._state.slot_of(process)
             if slot.state in TERMINAL_STATES:
                 self._revive(self._state.processes_of(slot))
-                self._execute(Loss(slot.number), Action.RESTART_HOST)
+                self._execute(MeshLoss(slot.number), Action.RESTART_HOST)
             elif slot.state is ProcessState.UP and process.state is ProcessState.UP:
                 # Mark the process as lost before it exits, so that new calls wait for its replacement.
                 self._mark_lost([process], "restarted on request", "process")
@@ -463,7 +463,7 @@ class Supervisor:
                 self._kill_and_restart(process)
             elif slot.state is ProcessState.UP and process.state in TERMINAL_STATES:
                 self._revive([process])
-                self._execute(Loss(slot.number, process.index), Action.RESTART)
+                self._execute(MeshLoss(slot.number, process.index), Action.RESTART)
 
     def _revive(self, processes: list[MeshProcess]) -> None:
         for process in processes:
@@ -481,7 +481,7 @@ class Supervisor:
         """Begins a new incarnation of a node, so that messages from its old processes are ignored."""
         slot.peer = b""
         slot.state = ProcessState.RECOVERING
-        alive = self._affected(Loss(slot.number))
+        alive = self._affected(MeshLoss(slot.number))
         others = [process for process in alive if process.state is not ProcessState.RECOVERING]
         if others:
             self._mark_lost(others, "the node's job step is being restarted", "host")

@@ -59,7 +59,7 @@ class Restorable:
     retries: int = 0
 
 
-class Request(NamedTuple):
+class CallRequest(NamedTuple):
     """`call` is None for a broadcast. `hook_run` is the run of a hook, of any mesh, that has made the call."""
 
     call: Call | None
@@ -73,16 +73,16 @@ class Request(NamedTuple):
 class Gate:
     """Calls may bypass it unless it `is_needed`, or they come from a hook."""
 
-    def __init__(self, mesh_state: MeshState, send: Callable[[Request], None]) -> None:
+    def __init__(self, mesh_state: MeshState, send: Callable[[CallRequest], None]) -> None:
         self.is_needed = False
         self.actors: dict[int, Restorable] = {}
         self._state = mesh_state
         self._send = send
-        self._held: list[Request] = []
+        self._held: list[CallRequest] = []
         self._behind: set[int] = set()  # the processes of the held calls, which later calls must not overtake
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
-    def submit(self, request: Request) -> None:
+    def submit(self, request: CallRequest) -> None:
         """Sends, holds or refuses a call."""
         run = request.hook_run
         actor = self.actors.get(request.header.get("a", 0))
@@ -185,7 +185,7 @@ class Gate:
         pending = filter(self._is_pending, self.actors.values())
         return self._behind.union(*(actor.spawn_call.indices for actor in pending))
 
-    def _refuse(self, request: Request, error: MeshError) -> None:
+    def _refuse(self, request: CallRequest, error: MeshError) -> None:
         if request.call is None:
             log.error("mesh %s: the broadcast of %s is dropped: %s", self._state.name, request.header["what"], error)
             return

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.calls.call import Call, Response
-from slurm_ft.mesh.calls.gate import Gate, HookRun, Request, Restorable
+from slurm_ft.mesh.calls.gate import CallRequest, Gate, HookRun, Restorable
 from slurm_ft.mesh.calls.interruptions import Interruptions
 from slurm_ft.mesh.calls.state import TERMINAL_STATES, LossError, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
@@ -83,7 +83,7 @@ class CallRouter:
         if timeout is not None:
             call.cancel_timer = asyncio.get_running_loop().call_later(timeout, self._on_timeout, call, timeout).cancel
         if self.gate.is_needed or hook_run:
-            self.gate.submit(Request(call, call.indices, header, payload, wait, hook_run))
+            self.gate.submit(CallRequest(call, call.indices, header, payload, wait, hook_run))
         else:
             self._distribute(call, call.indices, header, payload, wait)
         call.complete_if_ready()
@@ -93,7 +93,7 @@ class CallRouter:
         if self._state.stopping:
             return
         if self.gate.is_needed or hook_run:
-            self.gate.submit(Request(None, list(region), header, payload, True, hook_run))
+            self.gate.submit(CallRequest(None, list(region), header, payload, True, hook_run))
         else:
             self._distribute(None, region, header, payload, True)
 
@@ -245,7 +245,7 @@ class CallRouter:
         call.raw.add_done_callback(lambda _: self._calls.pop(number, None))
         return not call.done
 
-    def _send_request(self, request: Request) -> None:
+    def _send_request(self, request: CallRequest) -> None:
         """While the gate has held it, its actor may have been stopped, or some of its processes given up."""
         call, indices, header, payload, wait, _ = request
         indices = [index for index in indices if call is None or index in call.waiting]

@@ -18,7 +18,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.launch.node_assignment import Layout
+from slurm_ft.launch.node_assignment import NodeAssignment
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.decisions import RestartRecord
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError, TrainingFinished
@@ -93,7 +93,7 @@ class MeshState:
     it.
     """
 
-    def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
+    def __init__(self, name: str, paths: RunPaths, layout: NodeAssignment, extent: Extent, policy: Policy) -> None:
         self.name = name
         self.paths = paths
         self.extent = extent

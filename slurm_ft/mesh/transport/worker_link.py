@@ -12,7 +12,7 @@ from slurm_ft.mesh.transport.framing import Header
 
 
 @dataclass(frozen=True)
-class Link:
+class WorkerLink:
     """A worker's connection to its mesh.
 
     Attributes:
@@ -35,15 +35,15 @@ class Link:
         return int(self.config["device"])
 
 
-_link: Link | None = None
+_link: WorkerLink | None = None
 
 
-def set_link(value: Link) -> None:
+def set_link(value: WorkerLink) -> None:
     global _link
     _link = value
 
 
-def link() -> Link:
+def link() -> WorkerLink:
     if _link is None:
         raise UsageError("this process is not a mesh worker", "use this in an actor, or a function for `mesh.call`")
     return _link

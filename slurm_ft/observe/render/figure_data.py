@@ -33,7 +33,7 @@ Sample = tuple[float, float, float, int]
 
 
 @dataclass
-class Run:
+class PlottedRun:
     """The data of one run for figures.
 
     Attributes:
@@ -86,16 +86,16 @@ class Run:
         self.votes[-1].append(((replica,), batch))
 
 
-def read_run(paths: RunPaths) -> Run:
+def read_run(paths: RunPaths) -> PlottedRun:
     """Reads the event log in one pass. Raises UsageError if the run has not started."""
-    run = Run()
+    run = PlottedRun()
     run.ledger.take(run.follow(read(paths.events)))
     if not run.ledger.sessions:
         raise UsageError(f"run {paths.root.name} has not started: there is nothing to draw")
     return run
 
 
-def participants(run: Run) -> Points:
+def participants(run: PlottedRun) -> Points:
     """Returns (seconds since the start, participating replicas) points."""
     points: Points = []
     for session in run.ledger.sessions:
@@ -140,7 +140,7 @@ def _committed(attempt: Attempt) -> list[Commits]:
     return sorted((vote.commits for vote in attempt.votes if vote.commits.committed), key=attrgetter("ended"))
 
 
-def losses(run: Run) -> Points:
+def losses(run: PlottedRun) -> Points:
     """Returns (training step, mean loss) points.
 
     For repeated steps the last value wins, unless only a minority of the replicas repeated them.
@@ -189,7 +189,7 @@ def thin(points: Points, limit: int = MAX_POINTS) -> Points:
     return result
 
 
-class Quorum(NamedTuple):
+class PlottedQuorum(NamedTuple):
     """One torchft quorum: its start in seconds since the failure, its ID, and how many replicas committed in it."""
 
     began: float
@@ -198,18 +198,18 @@ class Quorum(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Recovery:
+class PlottedRecovery:
     """One recovery and all replicas' commits from `start` to `end`. Times are in seconds since the failure."""
 
     incident: Incident
     start: float
     end: float
     commits: Mapping[int, list[float]]
-    quorums: tuple[Quorum, ...]
+    quorums: tuple[PlottedQuorum, ...]
     donor: int | None
 
 
-def recovery(run: Run) -> Recovery:
+def recovery(run: PlottedRun) -> PlottedRecovery:
     """Returns a typical recovery of the run. Raises UsageError if there was none."""
     incident = _median_incident(run)
     start = _timeline_start(run, incident)
@@ -232,11 +232,11 @@ def recovery(run: Run) -> Recovery:
     for t, quorum in run.quorums:  # a quorum forms before its first commit
         if quorum in seen:
             seen[quorum] = min(seen[quorum], t - incident.failed)
-    quorums = (Quorum(t, quorum, len(members[quorum])) for quorum, t in seen.items())
-    return Recovery(incident, start, end, commits, tuple(sorted(quorums)), _donor(run, incident))
+    quorums = (PlottedQuorum(t, quorum, len(members[quorum])) for quorum, t in seen.items())
+    return PlottedRecovery(incident, start, end, commits, tuple(sorted(quorums)), _donor(run, incident))
 
 
-def _median_incident(run: Run) -> Incident:
+def _median_incident(run: PlottedRun) -> Incident:
     """Returns the incident with the median recovery time, among those that healed from a peer if there are any."""
     healed = [
         incident
@@ -251,7 +251,7 @@ def _median_incident(run: Run) -> Incident:
     return ranked[len(ranked) // 2]
 
 
-def _timeline_start(run: Run, incident: Incident) -> float:
+def _timeline_start(run: PlottedRun, incident: Incident) -> float:
     """Returns the start of the timeline, which includes the last commit before the failure if it was recent."""
     ends = (batch.ended - incident.failed for votes in run.votes for _, batch in votes if batch.committed)
     return 1.2 * min(
@@ -264,6 +264,6 @@ def _recovery_time(incident: Incident) -> float:
     return incident.recovery_seconds or 0.0
 
 
-def _donor(run: Run, incident: Incident) -> int | None:
+def _donor(run: PlottedRun, incident: Incident) -> int | None:
     """Returns the replica from which the failed replica healed."""
     return run.members.get(run.donors.get((incident.replica, incident.relaunched_attempt or 0), ""))

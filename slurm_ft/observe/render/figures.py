@@ -16,7 +16,16 @@ from typing import TYPE_CHECKING, Any
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.incidents import STAGES
-from slurm_ft.observe.render.figure_data import Points, Recovery, Run, losses, participants, read_run, recovery, thin
+from slurm_ft.observe.render.figure_data import (
+    PlottedRecovery,
+    PlottedRun,
+    Points,
+    losses,
+    participants,
+    read_run,
+    recovery,
+    thin,
+)
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.installation import install_hint
 
@@ -40,7 +49,7 @@ UNITS = ((300.0, 1.0, "s"), (3 * 3600.0, 60.0, "min"), (3 * 86_400.0, 3600.0, "h
 """Units of the time axis: the longest duration to use it for, its length in seconds, and its name."""
 
 
-def _draw_participants(axes: Axes, runs: Sequence[Run]) -> None:
+def _draw_participants(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     from matplotlib.ticker import MaxNLocator
 
     (run,) = runs
@@ -65,7 +74,7 @@ def _draw_participants(axes: Axes, runs: Sequence[Run]) -> None:
     axes.set(xlim=(min(times) / seconds, None), ylim=(low, top))
 
 
-def _draw_loss(axes: Axes, runs: Sequence[Run]) -> None:
+def _draw_loss(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     lines = [losses(run) for run in runs]
     values = [loss for points in lines for _, loss in points if not math.isnan(loss)]
     if not values:
@@ -86,7 +95,7 @@ def _draw_loss(axes: Axes, runs: Sequence[Run]) -> None:
     axes.set(xlabel="training step", ylabel="loss")
 
 
-def _draw_recovery(axes: Axes, runs: Sequence[Run]) -> None:
+def _draw_recovery(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     """Draws one row per recovery stage, followed by rows for the quorums and the replicas' commits."""
     (run,) = runs
     timeline = recovery(run)
@@ -125,7 +134,7 @@ def _draw_recovery(axes: Axes, runs: Sequence[Run]) -> None:
     axes.set(xlabel="time since the failure (s)", xlim=(timeline.start, timeline.end), ylim=(len(names) - 0.5, -0.5))
 
 
-def _quorum_row(axes: Axes, timeline: Recovery, row: int) -> None:
+def _quorum_row(axes: Axes, timeline: PlottedRecovery, row: int) -> None:
     ends = [*(quorum.began for quorum in timeline.quorums[1:]), timeline.end]
     for index, (quorum, end) in enumerate(zip(timeline.quorums, ends, strict=True)):
         start = max(quorum.began, timeline.start) if index else timeline.start
@@ -145,7 +154,7 @@ class Figure:
     """One kind of figure. `runs` is the maximum number of runs that it shows, and `height` is in inches."""
 
     description: str
-    draw: Callable[[Axes, Sequence[Run]], None]
+    draw: Callable[[Axes, Sequence[PlottedRun]], None]
     height: float
     runs: int = 1
 

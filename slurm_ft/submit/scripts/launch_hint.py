@@ -28,7 +28,7 @@ TRAINING_NAME = re.compile(r"(?i)train|tune|tuning")
 AUXILIARY_NAME = re.compile(r"(?i)prep|tokeniz|download|upload|convert|export|merge|eval|test|check|sync|status")
 
 
-class Evidence(IntEnum):
+class TrainingEvidence(IntEnum):
     """Why a command may be the training, from weak to strong."""
 
     PYTHON = 1
@@ -37,11 +37,11 @@ class Evidence(IntEnum):
 
 
 @dataclass(frozen=True)
-class Candidate:
+class CandidateCommand:
     """A command that may start training. `programs` are the argvs of what it runs in the end."""
 
     command: Command
-    evidence: Evidence
+    evidence: TrainingEvidence
     programs: tuple[tuple[str, ...], ...]
 
     @property
@@ -91,7 +91,7 @@ def main_program(argv: Sequence[str]) -> Sequence[str]:
     )
 
 
-def candidates(text: str) -> list[Candidate]:
+def candidates(text: str) -> list[CandidateCommand]:
     """Returns the commands that may start training without slurm-ft. Scripts that the batch shell calls are skipped."""
     result = []
     for command in shell.commands(text):
@@ -102,28 +102,28 @@ def candidates(text: str) -> list[Candidate]:
         if not starter and any(re.search(r"\bsrun\b", arg) for arg in command.argv):
             continue  # the prefix belongs inside, directly before srun
         if launchers := [argv for argv in found if detect_launcher(argv)]:
-            result.append(Candidate(command, Evidence.LAUNCHER, tuple(launchers)))
+            result.append(CandidateCommand(command, TrainingEvidence.LAUNCHER, tuple(launchers)))
         elif found and starter == "srun":
-            result.append(Candidate(command, Evidence.SRUN, tuple(found)))
+            result.append(CandidateCommand(command, TrainingEvidence.SRUN, tuple(found)))
         elif scripts := [argv for argv in found if is_python(argv[0])]:
-            result.append(Candidate(command, Evidence.PYTHON, tuple(scripts)))
+            result.append(CandidateCommand(command, TrainingEvidence.PYTHON, tuple(scripts)))
     return result
 
 
-def choose(found: Sequence[Candidate]) -> list[Candidate]:
+def choose(found: Sequence[CandidateCommand]) -> list[CandidateCommand]:
     """Returns the candidates that train, or [] if that is unclear."""
-    found = [item for item in found if not item.auxiliary] or [i for i in found if i.evidence > Evidence.PYTHON]
+    found = [item for item in found if not item.auxiliary] or [i for i in found if i.evidence > TrainingEvidence.PYTHON]
     best = max((item.evidence for item in found), default=None)
     strongest = [item for item in found if item.evidence is best]
     named = [item for item in found if item.has_training_name]
     if named and not any(item.has_training_name for item in strongest):
         return []
-    if len(strongest) > 1 and best is Evidence.PYTHON:
+    if len(strongest) > 1 and best is TrainingEvidence.PYTHON:
         return named
     return [item for item in found if item.evidence is best or (item.has_training_name and item.starter)]
 
 
-def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may_exec: bool) -> str:
+def hint(chosen: Sequence[CandidateCommand], text: str, options: Mapping[str, str], may_exec: bool) -> str:
     """Returns how to change the script, whose #SBATCH options are `options`.
 
     Raises UsageError if an srun option is not supported.
@@ -148,7 +148,7 @@ def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may
     return "\n".join(edits)
 
 
-def _obstacle(item: Candidate, count: int) -> str:
+def _obstacle(item: CandidateCommand, count: int) -> str:
     """Returns advice if a prefix is not enough, or ''."""
     if item.command.background and (item.command.in_loop or count > 1):
         return (
@@ -169,18 +169,18 @@ def _obstacle(item: Candidate, count: int) -> str:
     return ""
 
 
-def _uses_one_node(item: Candidate) -> bool:
+def _uses_one_node(item: CandidateCommand) -> bool:
     if item.starter in ("srun", "mpirun", "mpiexec", "orterun"):
         return False
-    return item.evidence is Evidence.PYTHON or wrappers.requested_nodes(item.programs[0]) == 1
+    return item.evidence is TrainingEvidence.PYTHON or wrappers.requested_nodes(item.programs[0]) == 1
 
 
-def _idle_nodes(item: Candidate, options: Mapping[str, str]) -> str:
+def _idle_nodes(item: CandidateCommand, options: Mapping[str, str]) -> str:
     nodes = options.get("nodes", "1")
     return f" (without srun, the command uses 1 of {nodes} nodes)" if nodes != "1" and _uses_one_node(item) else ""
 
 
-def _prefix(item: Candidate, options: Mapping[str, str]) -> str:
+def _prefix(item: CandidateCommand, options: Mapping[str, str]) -> str:
     if item.starter == "srun":
         return "slurm-ft run --"
     one_node_job = options.get("nodes", options.get("ntasks", "1")) == "1"

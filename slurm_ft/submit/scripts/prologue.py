@@ -27,7 +27,7 @@ KNOWN_DIRECTORY = re.compile(r"\$\{?(HOME|SLURM_SUBMIT_DIR)\b\}?")
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class ScriptSurroundings:
     """What the run will find when it starts.
 
     Attributes:
@@ -43,19 +43,19 @@ class Surroundings:
     mentioned: str = ""
 
 
-def of_job(options: Mapping[str, str], has_setup: bool = False) -> Surroundings:
+def of_job(options: Mapping[str, str], has_setup: bool = False) -> ScriptSurroundings:
     """Returns the surroundings at the start of a job with these sbatch options."""
     waits_for_others = "dependency" in options
     directory = _existing(Path.cwd() / options.get("chdir", ""))
     has_same_environment = not has_setup and options.get("export", "ALL").upper().startswith("ALL")
-    return Surroundings(directory, not has_setup and not waits_for_others, has_same_environment)
+    return ScriptSurroundings(directory, not has_setup and not waits_for_others, has_same_environment)
 
 
-def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command) -> Surroundings:
+def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command) -> ScriptSurroundings:
     """Returns the surroundings of a script's `run` command, which follows the `earlier` ones."""
     start = of_job(options)
     if not run.argv[0].endswith("slurm-ft"):  # such as `apptainer exec` or `ssh`, which may start it anywhere
-        return Surroundings(None, has_same_files=False, has_same_environment=False)
+        return ScriptSurroundings(None, has_same_files=False, has_same_environment=False)
     directory = start.directory
     mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text) + run.before
     substituted = {found[1] or found[2] for found in SUBSTITUTION.finditer(mentioned)}
@@ -69,7 +69,7 @@ def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command)
         activates = name in ("source", ".") and ACTIVATION.search(command.argv[-1]) is not None
         has_same_files = has_same_files and (name in INERT | ENVIRONMENT_MANAGERS or activates)
         has_same_environment = has_same_environment and name in INERT
-    return Surroundings(directory, has_same_files, has_same_environment, mentioned)
+    return ScriptSurroundings(directory, has_same_files, has_same_environment, mentioned)
 
 
 def keeps_packages(options: Mapping[str, str], earlier: Iterable[Command], text: str) -> bool:

@@ -109,7 +109,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     found = launch_hint.candidates(script.text) if shell.is_valid(script.text) else []
     chosen = launch_hint.choose(found)
     unread = [call for call in calls if call.script is None and call.command.argv[0] not in wrappers.SOURCES]
-    if all(item.evidence is launch_hint.Evidence.PYTHON for item in chosen):
+    if all(item.evidence is launch_hint.TrainingEvidence.PYTHON for item in chosen):
         for command, _, inner in reversed(calls):
             trains = launch_hint.choose(launch_hint.candidates(inner.text)) if inner else []
             if inner and (any(item.starter for item in trains) or (not chosen and (trains or command.last))):
@@ -129,7 +129,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
 def _unsupervised_warning(text: str) -> str:
     """Returns a warning if an srun or a launcher that may train remains beside the script's `slurm-ft run`."""
     for item in launch_hint.candidates(text):
-        if item.evidence > launch_hint.Evidence.PYTHON and not item.auxiliary:
+        if item.evidence > launch_hint.TrainingEvidence.PYTHON and not item.auxiliary:
             return f"line {item.command.line} runs without fault tolerance: `{_shorten(item.command.source)}`"
     return ""
 

@@ -28,7 +28,7 @@ from slurm_ft.train.adapters.lightning_replay import LightningReplay
 from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.train.recovery.opening import Given, choices, hyperparameters
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import data_position, datasets
@@ -74,7 +74,7 @@ def _fit(pl: Any, trainer: Any, module: Any, loader: Any, requested: Any, fit: C
         return fit(checkpoint and checkpoint.path)
 
 
-def _allow_own_config(pl: Any, trainer: Any, entry: Entry) -> None:
+def _allow_own_config(pl: Any, trainer: Any, entry: JournalEntry) -> None:
     """LightningCLI refuses to start if it finds a config file. If an earlier attempt got past that, it has saved it."""
     saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
     for callback in trainer.callbacks:

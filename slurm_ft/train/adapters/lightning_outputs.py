@@ -56,7 +56,7 @@ def _loggers(trainer: Any, *kinds: str) -> dict[str, Any]:
     return found
 
 
-def keep_directories(training: journal.Training, trainer: Any) -> None:
+def keep_directories(training: journal.JournaledTraining, trainer: Any) -> None:
     """A collective."""
     explicit = [callback for callback in _with_directory(trainer) if callback.dirpath is not None]
     callbacks = {f"dirpath.{index}": callback for index, callback in enumerate(explicit)}
@@ -74,14 +74,14 @@ def keep_directories(training: journal.Training, trainer: Any) -> None:
         entry.outputs = entry.outputs | collectives.replica().broadcast(lambda: logs)
 
 
-def continue_logs(training: journal.Training, trainer: Any) -> None:
+def continue_logs(training: journal.JournaledTraining, trainer: Any) -> None:
     for role, logger in _loggers(trainer, "CSVLogger").items() if trainer.is_global_zero else ():
         csv_logs.continue_file(logger, _backup(training, role), is_restart=not training.is_new)
         with training.changing() as entry:
             entry.logging_in = journal.current_attempt()
 
 
-def _backup(training: journal.Training, role: str) -> Path:
+def _backup(training: journal.JournaledTraining, role: str) -> Path:
     return training.folder / f"metrics-{role}.csv"
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.train.adapters.hook_entries import Checksums, WatchedCheckpoint
 from slurm_ft.train.adapters.lightning_changes import SWA, ChangingState, EpochChanges
-from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Loop, Part, Protector
+from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Loop, Protector, StatefulFunctions
 from slurm_ft.train.adapters.script_attributes import Counters
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
@@ -101,7 +101,7 @@ class LightningReplay:
         self._sources = parallelism.find_sources([model, *averages], trainer.optimizers, self._parts())
         if self.changes.describe():
             self._sources = ChangingState(self._sources)
-        self._sources.framework = Part(self._hook_state, self._load_hook_state)
+        self._sources.framework = StatefulFunctions(self._hook_state, self._load_hook_state)
         self._sources.calls_script = bool(self._checkpoint_hooks("on_save_checkpoint"))
         self._sources.position = self.position
         self._tracked = list(trainer.optimizers), self._schedulers()
@@ -138,8 +138,8 @@ class LightningReplay:
     def _parts(self) -> dict[str, Any]:
         trainer = self._trainer
         parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
-        parts |= {"loop": Part(self._loop_state, self._load_loop)}
-        parts["loaders"] = Part(lambda: self._rng_before_loaders, self._load_rng_before_loaders)
+        parts |= {"loop": StatefulFunctions(self._loop_state, self._load_loop)}
+        parts["loaders"] = StatefulFunctions(lambda: self._rng_before_loaders, self._load_rng_before_loaders)
         parts |= self._schedulers()
         # SWA's state has a whole model, and changes only when an epoch starts. Lightning's checkpoint restores it.
         omitted = [self.adapter, *self.changes.callbacks(SWA)]
@@ -147,10 +147,10 @@ class LightningReplay:
         owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
         for name, owner in owners.items():
             if owner is not None:
-                parts[name] = Part(owner.state_dict, functools.partial(_load_unless_empty, owner))
+                parts[name] = StatefulFunctions(owner.state_dict, functools.partial(_load_unless_empty, owner))
         for index, callback in enumerate(self.averaging):
             count = patches.averaged_model(self._pl, callback).n_averaged
-            parts[f"averaged.{index}"] = Part(count.item, count.fill_)
+            parts[f"averaged.{index}"] = StatefulFunctions(count.item, count.fill_)
         return parts
 
     def _load_rng_before_loaders(self, state: State) -> None:

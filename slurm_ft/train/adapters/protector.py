@@ -39,11 +39,11 @@ from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.recovery import flushing, room
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.disk import Record
+from slurm_ft.train.recovery.disk import CheckpointRecord
 from slurm_ft.train.recovery.jit.store import JitStore
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.loop_recovery import saving_final_state
-from slurm_ft.train.recovery.memory.snapshot_store import Policy
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.recovery.opening import Given, open_training, require_own_draws
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Recovery
@@ -102,7 +102,7 @@ class Framework(NamedTuple):
     trained: Trained
 
 
-class Part(NamedTuple):
+class StatefulFunctions(NamedTuple):
     """Makes two functions a stateful object."""
 
     state_dict: Callable[[], Any]
@@ -185,7 +185,7 @@ def open_protector(framework: Framework) -> Protector | None:
 
 
 class Protector:
-    def __init__(self, framework: Framework, training: Training, saver: Saver) -> None:
+    def __init__(self, framework: Framework, training: JournaledTraining, saver: Saver) -> None:
         self.training = training
         self._saver = saver
         self._package = PATCHES[framework.adapter].package
@@ -369,7 +369,7 @@ class Protector:
         needs_keeper = needs_snapshots and not os.environ.get(env.KEEPER)
         environ = with_keeper(os.environ) if needs_keeper else os.environ
         modes = frozenset({SNAPSHOT} if environ.get(env.KEEPER) else ())  # without a keeper, it still has the files
-        policy = Policy(every=1, is_requested=True) if os.environ.get(env.KEEPER) else Policy()
+        policy = SnapshotPolicy(every=1, is_requested=True) if os.environ.get(env.KEEPER) else SnapshotPolicy()
         self._kept = Kept(sources, modes, policy, environ, OWNER, self.training, owner=OWNER)
 
     def _load(self, step: int) -> Candidate | None:
@@ -686,7 +686,11 @@ class Protector:
         ranks = group.collect(self._step_state.pack(step) if self._step_state else None)
         has_trained_weights = group.broadcast(lambda: all(ranks))
         small_state = list(filter(None, ranks)) if has_trained_weights and can_replay else None
-        record = Record(step, group.size, fingerprint, small_state, self._recovery.conditions) if fingerprint else None
+        record = (
+            CheckpointRecord(step, group.size, fingerprint, small_state, self._recovery.conditions)
+            if fingerprint
+            else None
+        )
         self.checkpoints.add(step, saved.path, record, has_trained_weights)
         self._flushed = flushing.flush_briefly(saved.path)
         is_durable = group.all(flushing.has_succeeded(self._flushed))

@@ -46,7 +46,7 @@ class Reading(NamedTuple):
     entries: Checksums
 
 
-class Outcome(NamedTuple):
+class ReplayOutcome(NamedTuple):
     """The names of what a replay has changed in this rank.
 
     Attributes:
@@ -125,13 +125,13 @@ class Replay:
             self._state.load(self._items)
         return reading
 
-    def end(self, reload: Callable[[bool], None]) -> Outcome:
+    def end(self, reload: Callable[[bool], None]) -> ReplayOutcome:
         """Loads the state again. `reload` reads the store, and is told whether the optimizers need it. A collective."""
         group = collectives.replica()
         replayed = self._load_small_state()
         changed = self._changed(replayed)
         if not group.any(bool(changed)):
-            return Outcome([], [], [])
+            return ReplayOutcome([], [], [])
         parameters = self._parameters()
         reload(group.any(any(name.startswith(OPTIMIZER) for name in changed)))
         self._sources.position.restored = {}  # the loaders are there already
@@ -143,7 +143,7 @@ class Replay:
         advancing = [name for name in undone if name in since_mark and not name.startswith(BUFFER)]
         # The optimizer would not train a parameter that `on_load_checkpoint` has built anew.
         replaced = [name for name, each in self._parameters().items() if each is not parameters.get(name)]
-        return Outcome(undone, advancing, self._changed_tensors(reloaded) + replaced)
+        return ReplayOutcome(undone, advancing, self._changed_tensors(reloaded) + replaced)
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         return trained_parameters(self._sources.modules[0])

@@ -15,8 +15,8 @@ import torch
 from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.disk import Checkpoints, Record
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.disk import CheckpointRecord, Checkpoints
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Store, newest
@@ -41,7 +41,7 @@ REMEDY = (
 class FrameworkCheckpoints:
     """All ranks call each method together."""
 
-    def __init__(self, training: Training, is_complete: Callable[[str], bool], trained: Trained) -> None:
+    def __init__(self, training: JournaledTraining, is_complete: Callable[[str], bool], trained: Trained) -> None:
         self._training = training
         self._is_complete = is_complete
         self._trained = trained
@@ -52,7 +52,7 @@ class FrameworkCheckpoints:
         """The checkpoint that is offered. An empty path stands for the script's own argument."""
         self.loaded_step = 0
         """The step at which the framework is after its load."""
-        self.record: Record | None = None
+        self.record: CheckpointRecord | None = None
         """That of the loaded checkpoint, once it is verified."""
 
     # Before the framework loads
@@ -162,7 +162,7 @@ class FrameworkCheckpoints:
         return group.reduce(own, lambda ranks: None if None in ranks else fingerprint.combine(filter(None, ranks)))
 
 
-def check_frozen(training: Training, sources: TrainingState, chosen: Candidate | None) -> None:
+def check_frozen(training: JournaledTraining, sources: TrainingState, chosen: Candidate | None) -> None:
     """Just-in-time checkpoints and snapshots omit the weights that PEFT has frozen. The script rebuilds them."""
     if not sources.frozen:
         return

@@ -38,7 +38,7 @@ def place() -> None:
                 remove(directory)
 
 
-def _create(directory: Path, training: journal.Training) -> None:
+def _create(directory: Path, training: journal.JournaledTraining) -> None:
     if not os.listdir(directory) or any(directory.glob("checkpoint-[0-9]*")):
         return
     steps = [int(re.split("[.-]", folder.name)[1]) for folder in training.folder.glob("step-*")]

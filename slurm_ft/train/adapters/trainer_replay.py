@@ -11,7 +11,7 @@ import torch
 from transformers import trainer_callback, trainer_utils
 
 from slurm_ft.train.adapters import trainer_log
-from slurm_ft.train.adapters.protector import STEP_DONE, UPDATED, Loop, Part, Protector
+from slurm_ft.train.adapters.protector import STEP_DONE, UPDATED, Loop, Protector, StatefulFunctions
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
@@ -100,7 +100,7 @@ class TrainerReplay:
 
     def _find_sources(self, running: patches.RunningValues) -> TrainingState:
         trainer = self._trainer
-        parts: dict[str, Any] = {"trainer": Part(self._counters, self._load_counters)}
+        parts: dict[str, Any] = {"trainer": StatefulFunctions(self._counters, self._load_counters)}
         self._updates_in_backward = deepspeed.is_engine(trainer.model_wrapped)
         parts |= {"scheduler": trainer.lr_scheduler, "running": running}
         for callback in trainer.callback_handler.callbacks:
@@ -111,7 +111,9 @@ class TrainerReplay:
         reference = synchronized_reference(trainer)
         sources = parallelism.find_sources([m for m in (model, reference) if m is not None], [trainer.optimizer], parts)
         sources.frozen = _base_weights(trainer.model)
-        sources.framework = Part(lambda: self._log.pack(trainer.state.log_history, self._logged), self._load_history)
+        sources.framework = StatefulFunctions(
+            lambda: self._log.pack(trainer.state.log_history, self._logged), self._load_history
+        )
         return sources
 
     def _counters(self) -> State:
@@ -251,8 +253,8 @@ def _base_weights(model: Any) -> set[int]:
     return {id(p) for p in frozen if tuple(getattr(p, "ds_shape", p.shape))[:1] not in vocabularies}
 
 
-def _callback_part(callback: Any) -> Part:
-    return Part(lambda: callback.state().get("attributes", {}), vars(callback).update)
+def _callback_part(callback: Any) -> StatefulFunctions:
+    return StatefulFunctions(lambda: callback.state().get("attributes", {}), vars(callback).update)
 
 
 def _unsupported(trainer: Any) -> str:

@@ -12,9 +12,9 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
-from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, Member, assign
+from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, RollCallAnswer, assign
 from slurm_ft.train.replicas.collectives import broadcast_across, gather_rows
-from slurm_ft.train.replicas.optimizer.sync_step import NonFinite
+from slurm_ft.train.replicas.optimizer.sync_step import NonFiniteSource
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import datasets
@@ -216,10 +216,10 @@ class GlobalBatchLoader:
             if not possible or sync.missed_end.is_known:
                 return False
             progress.report_retry()
-            self._rejections += sync.nonfinite >= NonFinite.IN_QUORUM
-            if sync.nonfinite >= NonFinite.IN_REPLICA:
+            self._rejections += sync.nonfinite >= NonFiniteSource.IN_QUORUM
+            if sync.nonfinite >= NonFiniteSource.IN_REPLICA:
                 self._nonfinite = True
-                culprit = culprit or sync.nonfinite is NonFinite.IN_RANK
+                culprit = culprit or sync.nonfinite is NonFiniteSource.IN_RANK
                 self._drop()
         size = self.global_batch_size
         sync.state.data = sync.state.data | {KEY: {"position": start + size, "size": size}}
@@ -249,12 +249,12 @@ class GlobalBatchLoader:
         """Computes a share of the micro-batches that a new quorum lacks. Returns False if nobody can."""
         sync = self._sync
         count = self._count()
-        own = Member(self._ability(), frozenset(self._held))
+        own = RollCallAnswer(self._ability(), frozenset(self._held))
         rows = gather_rows(sync.manager, [self._rejections, *own.row(count)], sync.state.device())
         if sync.failed_in_any_rank():
             return True
         self._rejections = max(int(row[0]) for row in rows)
-        shares = assign([Member.from_row(row[1:]) for row in rows], count)
+        shares = assign([RollCallAnswer.from_row(row[1:]) for row in rows], count)
         if shares is None:
             sync.manager.reject("no replica is ready to compute this step")
             return not sync.jumped

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches.wrapping import replace
 
 ACCESSORS = (__name__, "os", "collections.abc", "_collections_abc", "slurm_ft.train.patches.observer")
@@ -63,5 +63,5 @@ def unsubscribe(subscriber: Callable[[str], None]) -> None:
             replace("variables", _environ, name, original)
 
 
-before_read: Event[Callable[[str], None]] = Event(_install)
+before_read: Publisher[Callable[[str], None]] = Publisher(_install)
 """Has the name of the variable. Copying the whole environment does not count."""

@@ -16,7 +16,7 @@ from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
 
 
-class Worker(NamedTuple):
+class LaunchedProcess(NamedTuple):
     """One process of a launcher. `prefix` goes before `argv`, such as a numactl command."""
 
     argv: Sequence[str]
@@ -38,7 +38,7 @@ class Launch(NamedTuple):
     name: str
     processes: int
     nodes: tuple[int, int]
-    worker: Callable[[dict[str, str]], Worker]
+    worker: Callable[[dict[str, str]], LaunchedProcess]
     ignored: Sequence[str] = ()
 
 
@@ -103,7 +103,7 @@ def _torchrun_ignored(config: Any) -> list[str]:
     return [*named, *(_accelerate_ignored or ())]
 
 
-def _torchrun_worker(config: Any, argv: Sequence[str], environment: dict[str, str]) -> Worker:
+def _torchrun_worker(config: Any, argv: Sequence[str], environment: dict[str, str]) -> LaunchedProcess:
     local_rank = int(environment["LOCAL_RANK"])
     environment["ROLE_NAME"] = config.role
     environment.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
@@ -122,7 +122,7 @@ def _torchrun_worker(config: Any, argv: Sequence[str], environment: dict[str, st
         name = "maybe_wrap_command_args_with_numa_binding"
         bind = getattr(binding, name, None) or getattr(binding, f"_{name}")
         prefix = bind((), gpu_index=local_rank, numa_options=config.numa_options)
-    return Worker([arg.replace("${local_rank}", str(local_rank)) for arg in argv], environment, prefix)
+    return LaunchedProcess([arg.replace("${local_rank}", str(local_rank)) for arg in argv], environment, prefix)
 
 
 # --- accelerate launch -----------------------------------------------------------------------------------------------
@@ -160,10 +160,10 @@ def patch_accelerate(utils: ModuleType, start: Start) -> None:
             argv, variables = original(args)
             os.environ.update(variables)
 
-            def worker(environment: dict[str, str]) -> Worker:
+            def worker(environment: dict[str, str]) -> LaunchedProcess:
                 if environment["WORLD_SIZE"] == "1":
                     del environment["LOCAL_RANK"]  # accelerate would switch to a distributed mode
-                return Worker(argv, environment)
+                return LaunchedProcess(argv, environment)
 
             processes = max(1, (args.num_processes or 1) // args.num_machines) if mpi else 1
             ignored = ["--mpirun_hostfile (ranks get torchrun's variables instead of MPI's)"] if mpi else []
@@ -214,7 +214,7 @@ def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
         os.environ.update(_deepspeed_env_files())
     direct = remote and args.launcher.lower() != "pdsh"  # srun or mpirun would start the script, without --local_rank
 
-    def worker(environment: dict[str, str]) -> Worker:
+    def worker(environment: dict[str, str]) -> LaunchedProcess:
         local_rank = int(environment["LOCAL_RANK"])
         count = int(environment["LOCAL_WORLD_SIZE"])
         node = environment["GROUP_RANK"]
@@ -229,7 +229,7 @@ def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
             environment["OMP_NUM_THREADS"] = str(cores)
         python = [] if args.no_python else [sys.executable, "-u", *(["-m"] if args.module else [])]
         rank_argument = [] if args.no_local_rank or direct else [f"--local_rank={local_rank}"]
-        return Worker([*python, args.user_script, *rank_argument, *args.user_args], environment, prefix)
+        return LaunchedProcess([*python, args.user_script, *rank_argument, *args.user_args], environment, prefix)
 
     defaults = vars(runner.parse_args([args.user_script]))
     changed = [name for name, value in vars(args).items() if value != defaults[name] and name not in DEEPSPEED_HANDLED]

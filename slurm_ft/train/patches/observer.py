@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
@@ -85,9 +85,9 @@ def _hook_after_step(module: ModuleType) -> None:
 
 
 _count_steps = _on_import({"torch.optim.optimizer": _hook_before_step})
-before_update: Event[Callable[[Any, int], None]] = Event(_count_steps)
+before_update: Publisher[Callable[[Any, int], None]] = Publisher(_count_steps)
 """Precedes each `optimizer.step()`, with the optimizer and the number of the training step in this process, from 1."""
-after_update: Event[Callable[[int], None]] = Event(_on_import({"torch.optim.optimizer": _hook_after_step}))
+after_update: Publisher[Callable[[int], None]] = Publisher(_on_import({"torch.optim.optimizer": _hook_after_step}))
 
 
 # Saves and loads
@@ -142,13 +142,13 @@ def _hook_safetensors_load(module: ModuleType) -> None:
         return file
 
 
-before_save: Event[Callable[[Any, Any], None]] = Event(
+before_save: Publisher[Callable[[Any, Any], None]] = Publisher(
     _on_import({"torch": _hook_torch_save, "safetensors.torch": _hook_safetensors_save})
 )
 """Precedes torch.save(), with the path or file object and the object. For a write of safetensors, that is None."""
-after_load: Event[Callable[[Any], None]] = Event(_on_import({"torch": _hook_torch_load}))
+after_load: Publisher[Callable[[Any], None]] = Publisher(_on_import({"torch": _hook_torch_load}))
 """Follows a successful torch.load(), with the path or file object."""
-after_map: Event[Callable[[Any], None]] = Event(
+after_map: Publisher[Callable[[Any], None]] = Publisher(
     _on_import({"torch": _hook_mapped_storage, "safetensors.torch": _hook_safetensors_load})
 )
 """Follows the opening of a file of tensors without torch.load(), as by safetensors."""
@@ -166,16 +166,16 @@ def is_path(file: Any) -> bool:
 
 # Audit events
 
-_audit_events: dict[str, Event[Callable[..., None]]] = {}
+_audit_events: dict[str, Publisher[Callable[..., None]]] = {}
 
 
-def audit_event(name: str) -> Event[Callable[..., None]]:
+def audit_event(name: str) -> Publisher[Callable[..., None]]:
     """Returns an event of `sys.audit`. An audit hook cannot be removed and slows down id(), so all share one."""
     if not _audit_events:
         never_compile(_dispatch)
         with applying("audit_hook"):
             sys.addaudithook(_dispatch)
-    return _audit_events.setdefault(name, Event())
+    return _audit_events.setdefault(name, Publisher())
 
 
 def _dispatch(name: str, arguments: tuple[Any, ...]) -> None:
@@ -221,9 +221,9 @@ def _watch_files() -> None:
     audit_event("os.remove").subscribe(_on_remove)
 
 
-before_read: Event[Callable[[str, bool], None]] = Event(_watch_files)
+before_read: Publisher[Callable[[str, bool], None]] = Publisher(_watch_files)
 """Has the path, and whether the program uses os.open() instead of open()."""
-before_write: Event[Callable[[str, int], None]] = Event(_watch_files)
+before_write: Publisher[Callable[[str, int], None]] = Publisher(_watch_files)
 """Has the path and the flags of os.open()."""
-before_rename: Event[Callable[[str, str], None]] = Event(_watch_files)
-before_remove: Event[Callable[[str], None]] = Event(_watch_files)
+before_rename: Publisher[Callable[[str, str], None]] = Publisher(_watch_files)
+before_remove: Publisher[Callable[[str], None]] = Publisher(_watch_files)

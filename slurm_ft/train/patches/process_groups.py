@@ -1,4 +1,7 @@
-"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py. Importable without torch."""
+"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py.
+
+Importable without torch.
+"""
 
 from __future__ import annotations
 

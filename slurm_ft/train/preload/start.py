@@ -12,7 +12,7 @@ from slurm_ft.node.rank_command import program_index, split_program_flag
 from slurm_ft.train.preload import stand_in, traces
 from slurm_ft.train.preload.tracer import Tracer
 
-_untraced: traces.Program | None = None
+_untraced: traces.TracedProgram | None = None
 
 
 def hand_over(command: Sequence[str], entry: str) -> None:
@@ -28,7 +28,7 @@ def hand_over(command: Sequence[str], entry: str) -> None:
     # -u would make a second zygote of the same program. PYTHONUNBUFFERED has the same effect.
     flags = [flag for flag in command[1:index] if flag != "-u" or not os.environ.get("PYTHONUNBUFFERED")]
     with contextlib.suppress(OSError, KeyError, ValueError):  # a wrapper may have removed any variable
-        program = traces.Program([sys.executable, *flags, *command[index:]], os.environ)
+        program = traces.TracedProgram([sys.executable, *flags, *command[index:]], os.environ)
         own = program.own_trace()
         if own is None:
             _untraced = program

@@ -24,7 +24,7 @@ from slurm_ft.train.patches.import_hooks import AroundImports
 from slurm_ft.train.patches.observer import audit_event
 from slurm_ft.train.preload.packages import DRAWS_ONCE, NATIVE_VARIABLES, PACKAGES, is_own, is_read_natively
 from slurm_ft.train.preload.surroundings import Surroundings
-from slurm_ft.train.preload.traces import Program
+from slurm_ft.train.preload.traces import TracedProgram
 from slurm_ft.train.world import phase
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import OWN_PACKAGE
@@ -66,7 +66,7 @@ def _find_call() -> FrameType | None:
 class Tracer:
     """Traces this process, and stores the trace when it starts to train or launches the next process."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: TracedProgram) -> None:
         self._program = program
         self._trace = program.new_trace
         self._pid = os.getpid()

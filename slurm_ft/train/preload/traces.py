@@ -73,7 +73,7 @@ def zygotes_folder(pinned: str) -> str:
     return os.path.join(pinned, "imports", "zygotes")
 
 
-class Program:
+class TracedProgram:
     """The traces of the command line `argv` in this process. It has the interpreter first, and no bootstrap."""
 
     def __init__(self, argv: Sequence[str], environ: Mapping[str, str]) -> None:

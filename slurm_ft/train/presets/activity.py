@@ -21,7 +21,7 @@ SAMPLE_INTERVAL = 0.1
 POLL_INTERVAL = 1.0
 
 
-class Activity:
+class PauseActivity:
     """Reports a phase without steps while the program works in a pause, which suspends the hang timeout.
 
     `on_pause` is called about once a second during a pause, and returns the name of the phase.

@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import release
-from slurm_ft.train.presets.journal import FINISHED, UNFINISHED, Journal, Start
+from slurm_ft.train.presets.journal import FINISHED, UNFINISHED, Journal, ProcessStart
 from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress
 
@@ -32,7 +32,7 @@ BACKGROUND_TIMEOUT = 30.0
 """Seconds that it waits for a thread's write. The thread of a pool stays alive after its work."""
 
 
-def end_in_first_rank(journal: Journal, start: Start, watcher: Watcher) -> None:
+def end_in_first_rank(journal: Journal, start: ProcessStart, watcher: Watcher) -> None:
     watcher.check.conclude()
     _settle_last_write(journal, start, watcher)
     watcher.close()
@@ -46,7 +46,7 @@ def end_in_first_rank(journal: Journal, start: Start, watcher: Watcher) -> None:
         release(watcher.newest, journal)
 
 
-def end_in_other_rank(journal: Journal, start: Start, rank: int) -> None:
+def end_in_other_rank(journal: Journal, start: ProcessStart, rank: int) -> None:
     def is_decided() -> bool:
         journal.refresh()
         has_moved_on = next(reversed(journal.starts.values())).id != start.id  # its wrapper has ignored a failure
@@ -73,7 +73,7 @@ def wait_until(condition: Callable[[], object], timeout: float) -> bool:
     return True
 
 
-def _settle_last_write(journal: Journal, start: Start, watcher: Watcher) -> None:
+def _settle_last_write(journal: Journal, start: ProcessStart, watcher: Watcher) -> None:
     def have_all_exited() -> bool:
         return journal.count_exits(start) >= start.ranks - 1
 

@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
-from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Checkpoint, Journal
+from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Journal, ObservedCheckpoint
 from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncated, is_zip
 from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.util import kept_files, private
@@ -62,7 +62,7 @@ def set_aside(path: str) -> str:
 class CheckpointFiles:
     """The files of one checkpoint."""
 
-    def __init__(self, preset: Preset, checkpoint: Checkpoint, journal: Journal) -> None:
+    def __init__(self, preset: Preset, checkpoint: ObservedCheckpoint, journal: Journal) -> None:
         self._preset = preset
         self._journal = journal
         self.checkpoint = checkpoint
@@ -101,7 +101,7 @@ class CheckpointFiles:
 
     # Completion
 
-    def note_stale_evidence(self, previous: Checkpoint | None) -> None:
+    def note_stale_evidence(self, previous: ObservedCheckpoint | None) -> None:
         """Precedes rank 0's first write. `previous` is the last complete checkpoint at the same path.
 
         The other ranks may have written their files already, so only `previous` can tell which of those are stale.
@@ -286,7 +286,7 @@ class CheckpointFiles:
                 yield set_aside(path)
 
 
-def release(checkpoint: Checkpoint, journal: Journal) -> None:
+def release(checkpoint: ObservedCheckpoint, journal: Journal) -> None:
     """Deletes the links to a checkpoint's files."""
     if checkpoint.kept:
         _delete_kept(checkpoint.kept)

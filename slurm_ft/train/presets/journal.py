@@ -32,7 +32,7 @@ def _new_id() -> str:
 
 
 @dataclass
-class Start:
+class ProcessStart:
     """One Python process of rank 0's command. The processes of the other ranks follow its decisions.
 
     Attributes:
@@ -66,11 +66,11 @@ UNFINISHED = "unfinished"
 
 
 @dataclass
-class Checkpoint:
+class ObservedCheckpoint:
     """One write of a checkpoint.
 
     Attributes:
-        training: See `Start`.
+        training: See `ProcessStart`.
         path: The absolute path of its file or directory.
         values: The values of the pattern's placeholders.
         step: The training steps that it contains.
@@ -119,8 +119,8 @@ class Journal:
 
     def __init__(self, run: str, replica: str) -> None:
         self.folder = Path(run, FOLDER, replica)
-        self.starts: dict[str, Start] = {}
-        self.checkpoints: dict[str, Checkpoint] = {}  # in the order in which they were begun
+        self.starts: dict[str, ProcessStart] = {}
+        self.checkpoints: dict[str, ObservedCheckpoint] = {}  # in the order in which they were begun
         self._file = self.folder / "journal"
         self._offset = 0
 
@@ -129,7 +129,7 @@ class Journal:
         for line in retry(self._read_new_lines):
             with suppress_logged("dropped a line of the journal", ValueError, TypeError):  # a crash has cut it off
                 fields = json.loads(line)
-                self._remember(Start(**fields) if "program" in fields else Checkpoint(**fields))
+                self._remember(ProcessStart(**fields) if "program" in fields else ObservedCheckpoint(**fields))
 
     def _read_new_lines(self) -> list[bytes]:
         try:
@@ -141,13 +141,13 @@ class Journal:
         self._offset += len(whole + newline)
         return whole.splitlines()
 
-    def _remember(self, record: Start | Checkpoint) -> None:
-        if isinstance(record, Start):
+    def _remember(self, record: ProcessStart | ObservedCheckpoint) -> None:
+        if isinstance(record, ProcessStart):
             self.starts[record.id] = record
         else:
             self.checkpoints[record.id] = record
 
-    def write(self, record: Start | Checkpoint) -> None:
+    def write(self, record: ProcessStart | ObservedCheckpoint) -> None:
         def append() -> None:
             private.make_folder(self.folder)
             with open(os.open(self._file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, private.FILE_MODE), "wb") as file:
@@ -158,39 +158,39 @@ class Journal:
         retry(append)
         self._remember(record)
 
-    def of_training(self, training: str) -> list[Checkpoint]:
+    def of_training(self, training: str) -> list[ObservedCheckpoint]:
         return [each for each in list(self.checkpoints.values()) if each.training == training]
 
-    def write_files(self, checkpoint: Checkpoint, stamps: dict[str, list[int]]) -> None:
+    def write_files(self, checkpoint: ObservedCheckpoint, stamps: dict[str, list[int]]) -> None:
         retry(private.make_folder, self.folder / "files")
         retry(private.write, self.folder / "files" / f"{checkpoint.id}.json", json.dumps(stamps), True)
 
-    def files(self, checkpoint: Checkpoint) -> dict[str, list[int]]:
+    def files(self, checkpoint: ObservedCheckpoint) -> dict[str, list[int]]:
         """Returns the stamp of each file of a complete or resumed checkpoint."""
         stamps: dict[str, Any] = json.loads(retry(read_shared, self.folder / "files" / f"{checkpoint.id}.json"))
         return stamps
 
-    def write_state(self, checkpoint: Checkpoint, parts: list[dict[str, Any]]) -> None:
+    def write_state(self, checkpoint: ObservedCheckpoint, parts: list[dict[str, Any]]) -> None:
         retry(private.make_folder, self.folder / "states")
         retry(private.write, self._state_file(checkpoint), json.dumps(parts), True)
         complete = [each for each in self.of_training(checkpoint.training) if each.is_complete]
         if len(complete) > REMEMBERED_STATES:
             self._state_file(complete[-REMEMBERED_STATES - 1]).unlink(missing_ok=True)
 
-    def state(self, checkpoint: Checkpoint) -> list[dict[str, Any]]:
+    def state(self, checkpoint: ObservedCheckpoint) -> list[dict[str, Any]]:
         """Returns [] if the checkpoint has no fingerprints, such as one of an earlier release."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             return list(json.loads(retry(read_shared, self._state_file(checkpoint))))
         return []
 
-    def _state_file(self, checkpoint: Checkpoint) -> Path:
+    def _state_file(self, checkpoint: ObservedCheckpoint) -> Path:
         return self.folder / "states" / f"{checkpoint.id}.json"
 
-    def note_exit(self, start: Start, rank: int) -> None:
+    def note_exit(self, start: ProcessStart, rank: int) -> None:
         retry(private.make_folder, self.folder / "exits")
         retry((self.folder / "exits" / f"{start.id}.{rank}").touch)
 
-    def count_exits(self, start: Start) -> int:
+    def count_exits(self, start: ProcessStart) -> int:
         return len(list(refreshed(self.folder / "exits").glob(f"{start.id}.*")))
 
     def other_replicas(self) -> list[Journal]:

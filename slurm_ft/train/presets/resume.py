@@ -16,7 +16,15 @@ from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets import unproven
 from slurm_ft.train.presets.files import CheckpointFiles, release
-from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
+from slurm_ft.train.presets.journal import (
+    BEGUN,
+    DISCARDED,
+    FINISHED,
+    MAX_OPEN_WRITES,
+    Journal,
+    ObservedCheckpoint,
+    ProcessStart,
+)
 from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.train.world.identity import Identity, Known, recognize
 from slurm_ft.util.debug_log import debug
@@ -29,7 +37,7 @@ class CannotResume(Exception):
     """The training has written checkpoints, but none can be chosen. The arguments are the cause and a hint."""
 
 
-def find_training(journal: Journal, this: Start, identity: str) -> str:
+def find_training(journal: Journal, this: ProcessStart, identity: str) -> str:
     """Returns the training that a process continues or begins. Its command is its name (world/identity.py).
 
     If no checkpoint has been written under that command, the process's `identity` decides.
@@ -56,7 +64,7 @@ def find_training(journal: Journal, this: Start, identity: str) -> str:
     return match.key or this.id
 
 
-def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None:
+def choose(preset: Preset, journal: Journal, training: str) -> ObservedCheckpoint | None:
     """Returns the newest checkpoint that is complete or may stay (unproven.py). None if there has never been one."""
     unproven.put_back(journal, training)
     undamaged: list[CheckpointFiles] = []
@@ -96,11 +104,11 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
     return chosen.checkpoint
 
 
-def _by_age(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+def _by_age(checkpoints: list[ObservedCheckpoint]) -> list[ObservedCheckpoint]:
     """Sorts the oldest first. Within one step, `out/last.pt` counts as newer than `out/ema/last.pt`."""
     folders = {(each.step, Path(each.path).parent) for each in checkpoints if each.is_complete}
 
-    def is_main(checkpoint: Checkpoint) -> bool:
+    def is_main(checkpoint: ObservedCheckpoint) -> bool:
         return not any((checkpoint.step, above) in folders for above in Path(checkpoint.path).parent.parents)
 
     return sorted(checkpoints, key=lambda each: (each.step, is_main(each)))

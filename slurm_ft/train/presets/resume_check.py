@@ -19,14 +19,14 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.presets import resume
 from slurm_ft.train.presets.files import CheckpointFiles
-from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
+from slurm_ft.train.presets.journal import LOAD_STEPS, Journal, ObservedCheckpoint, ProcessStart
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.world import volatile
 from slurm_ft.util.debug_log import suppress_logged
 
 if TYPE_CHECKING:
-    from slurm_ft.train.presets.verification import Verdict, Verifier
+    from slurm_ft.train.presets.verification import ResumeVerdict, Verifier
 
 FIRST_CHECKPOINTS = 2
 """The very first may precede the training, and be left out after a resume."""
@@ -36,7 +36,7 @@ HINT = (
 )
 
 
-class Options(NamedTuple):
+class ResumeOptions(NamedTuple):
     """The run's options of these names."""
 
     require_protection: bool = False
@@ -47,7 +47,7 @@ class Options(NamedTuple):
 class ResumeCheck:
     """Runs in rank 0. `is_partial` says that the program has restored only a part of its state."""
 
-    def __init__(self, preset: Preset, journal: Journal, start: Start, options: Options) -> None:
+    def __init__(self, preset: Preset, journal: Journal, start: ProcessStart, options: ResumeOptions) -> None:
         self._preset = preset
         self._journal = journal
         self._start = start
@@ -56,7 +56,7 @@ class ResumeCheck:
         self._resumed = journal.checkpoints.get(start.resumes)
         self._saved = journal.state(self._resumed) if self._resumed else None
         self._is_open = self._resumed is not None
-        self._latest: list[Checkpoint] = []  # those since the last update
+        self._latest: list[ObservedCheckpoint] = []  # those since the last update
         self._has_stepped = False
         self._loaded = ""  # the last file that the program has loaded before the verdict
         self._updates = 0
@@ -114,7 +114,7 @@ class ResumeCheck:
             with contextlib.suppress(OSError):
                 self._journal.write(self._start)
 
-    def record(self, checkpoint: Checkpoint, is_training_thread: bool) -> None:
+    def record(self, checkpoint: ObservedCheckpoint, is_training_thread: bool) -> None:
         """Precedes a checkpoint's first write. In any other thread, the training may be at a later step."""
         may_be_initial = not is_training_thread and checkpoint.step <= LOAD_STEPS
         if self._has_stepped and self._verifier and not may_be_initial:
@@ -134,7 +134,7 @@ class ResumeCheck:
         is_replaced_anyway = path == self._resumed.path and not self._resumed.kept
         return not (self._is_open and self._saved) or is_replaced_anyway
 
-    def _require_advance(self, resumed: Checkpoint, path: str, values: Mapping[str, str]) -> None:
+    def _require_advance(self, resumed: ObservedCheckpoint, path: str, values: Mapping[str, str]) -> None:
         """A program may load a checkpoint and still count from zero, as if it were fine-tuning.
 
         It then comes back to its first checkpoint. A lower number alone may be that of another phase, or a rollback.
@@ -184,7 +184,7 @@ class ResumeCheck:
             protection.update(mismatch=f"{problem} (make it save and load all of its state)")
         self._report(resumed, verdict.lacking, verdict.doubt)
 
-    def _judge_unproven(self, resumed: Checkpoint, verdict: Verdict) -> None:
+    def _judge_unproven(self, resumed: ObservedCheckpoint, verdict: ResumeVerdict) -> None:
         """Records what the program has made of a checkpoint whose write may not have ended (unproven.py)."""
         older = [each for each in self._journal.of_training(self._training) if each.is_complete]
         loaded = Path(self._loaded)
@@ -198,7 +198,7 @@ class ResumeCheck:
         if verdict.has_started_over and older:
             raise RuntimeError(f"the program has not resumed from {resumed.path}; the next attempt sets it aside")
 
-    def _report(self, resumed: Checkpoint, lacking: tuple[str, ...] = (), doubt: str = "") -> None:
+    def _report(self, resumed: ObservedCheckpoint, lacking: tuple[str, ...] = (), doubt: str = "") -> None:
         try:
             from slurm_ft.train.recovery.candidate import DISK, Candidate
             from slurm_ft.train.recovery.resume import Recovery

@@ -20,9 +20,9 @@ from slurm_ft.core.preset import OWN_ARGS, REHEARSAL, Preset, find_checkpoint
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.presets import arguments, ending, files, resume
-from slurm_ft.train.presets.activity import Activity
-from slurm_ft.train.presets.journal import Journal, Start
-from slurm_ft.train.presets.resume_check import Options
+from slurm_ft.train.presets.activity import PauseActivity
+from slurm_ft.train.presets.journal import Journal, ProcessStart
+from slurm_ft.train.presets.resume_check import ResumeOptions
 from slurm_ft.train.presets.watcher import Watcher, describe_protection
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import own_saves, protection
@@ -51,7 +51,7 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
     journal = Journal(os.environ[env.RUN], os.environ[env.REPLICA])
     journal.refresh()
     name = digest([volatile.mask(os.path.basename(word) if length == 1 else word) for word in program])
-    this = Start(os.environ[env.ATTEMPT], name, int(os.environ["WORLD_SIZE"]))
+    this = ProcessStart(os.environ[env.ATTEMPT], name, int(os.environ["WORLD_SIZE"]))
     words = [os.getcwd(), *arguments.without_rank(given)]
     this.command = digest([volatile.mask(word) for word in words])
     this.exact_command = digest(words)
@@ -77,9 +77,9 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
     return [*program, *edited]
 
 
-def _settings() -> tuple[Preset, Options]:
+def _settings() -> tuple[Preset, ResumeOptions]:
     fields: dict[str, Any] = json.loads(os.environ[env.PRESET])
-    options = Options(
+    options = ResumeOptions(
         require_protection=fields.pop("require_protection", False),
         rehearse=fields.pop("rehearse", False),
         force_resume=fields.pop("force_resume", False),
@@ -88,7 +88,7 @@ def _settings() -> tuple[Preset, Options]:
     return Preset(**fields), options
 
 
-def _lead(preset: Preset, journal: Journal, this: Start, identity: str) -> Start:
+def _lead(preset: Preset, journal: Journal, this: ProcessStart, identity: str) -> ProcessStart:
     """Chooses the checkpoint for all ranks."""
     try:
         this.training = resume.find_training(journal, this, identity)
@@ -100,13 +100,13 @@ def _lead(preset: Preset, journal: Journal, this: Start, identity: str) -> Start
     return this
 
 
-def _follow(journal: Journal, this: Start) -> Start | None:
+def _follow(journal: Journal, this: ProcessStart) -> ProcessStart | None:
     """Waits for rank 0's choice, unless this program has never written a checkpoint."""
 
-    def has_checkpoints(start: Start) -> bool:
+    def has_checkpoints(start: ProcessStart) -> bool:
         return start.program == this.program and bool(journal.of_training(start.training))
 
-    def find_leader() -> Start | None:
+    def find_leader() -> ProcessStart | None:
         for start in _counterparts(journal, this):
             is_same = start.command == this.command
             # A training needs all ranks, so its arguments need not match. Any other process may run in rank 0 alone.
@@ -121,7 +121,7 @@ def _follow(journal: Journal, this: Start) -> Start | None:
     return find_leader()
 
 
-def _counterparts(journal: Journal, this: Start) -> list[Start]:
+def _counterparts(journal: Journal, this: ProcessStart) -> list[ProcessStart]:
     """Returns the processes in which rank 0 has started the same program in this attempt, the latest first."""
     journal.refresh()
     key = this.attempt, this.program, this.ranks
@@ -132,7 +132,7 @@ class _Hooks:
     """The hooks of one process. `leader` is rank 0's process, once it is known. Only rank 0 has a `watcher`."""
 
     def __init__(
-        self, preset: Preset, journal: Journal, this: Start, leader: Start | None, watcher: Watcher | None
+        self, preset: Preset, journal: Journal, this: ProcessStart, leader: ProcessStart | None, watcher: Watcher | None
     ) -> None:
         self._preset = preset
         self._journal = journal
@@ -147,7 +147,7 @@ class _Hooks:
         self._side_files = tuple(name.replace("../", "") for name in preset.files)
         self._reported_steps = 0
         self._updates = 0
-        self._activity = Activity(self._on_pause)
+        self._activity = PauseActivity(self._on_pause)
 
     @property
     def _watcher(self) -> Watcher | None:
@@ -258,7 +258,7 @@ class _Hooks:
     def _is_matched(self, path: str) -> bool:
         return bool(self._find(path) or find_checkpoint(self._side_files, path))
 
-    def _on_save(self, save: own_saves.Save) -> None:
+    def _on_save(self, save: own_saves.OwnSave) -> None:
         if self._watcher and not self._is_matched(save.path):
             self._watcher.on_stray_save(save)
 

@@ -16,7 +16,7 @@ import os
 from slurm_ft.core.preset import PLACEHOLDER, Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import NO_STATE_SUFFIXES, CheckpointFiles
-from slurm_ft.train.presets.journal import BEGUN, Checkpoint, Journal, Start
+from slurm_ft.train.presets.journal import BEGUN, Journal, ObservedCheckpoint, ProcessStart
 from slurm_ft.train.recovery.file_formats import has_valid_checksums
 
 
@@ -63,13 +63,13 @@ def put_back(journal: Journal, training: str) -> None:
             warn(f"preset_back:{checkpoint.id}", f"{checkpoint.path} is back, because a start without it has failed")
 
 
-def _failed_start(journal: Journal, training: str) -> Start | None:
+def _failed_start(journal: Journal, training: str) -> ProcessStart | None:
     """Returns the training's latest process, if that has neither trained nor succeeded."""
     latest = [each for each in journal.starts.values() if each.training == training][-1:]
     return next((each for each in latest if not (each.has_trained or each.outcome)), None)
 
 
-def _complete(checkpoint: Checkpoint, journal: Journal) -> list[Checkpoint]:
+def _complete(checkpoint: ObservedCheckpoint, journal: Journal) -> list[ObservedCheckpoint]:
     return [each for each in journal.of_training(checkpoint.training) if each.is_complete]
 
 

@@ -28,7 +28,7 @@ from slurm_ft.train.state.shards import local, parameters_of
 from slurm_ft.train.world.identity import digest
 
 
-class Part(NamedTuple):
+class OptimizerFingerprints(NamedTuple):
     """The fingerprints of one optimizer. It is stored as a dictionary.
 
     Attributes:
@@ -46,7 +46,7 @@ class Part(NamedTuple):
     initial: Fingerprint
 
 
-class Verdict(NamedTuple):
+class ResumeVerdict(NamedTuple):
     """`lacking` names what the program has not restored, and `doubt` why the rest cannot be compared."""
 
     has_started_over: bool = False
@@ -54,10 +54,10 @@ class Verdict(NamedTuple):
     doubt: str = ""
 
 
-class Comparison:
+class OptimizerComparison:
     """One optimizer now, and at the save."""
 
-    def __init__(self, saved: Part, now: Part) -> None:
+    def __init__(self, saved: OptimizerFingerprints, now: OptimizerFingerprints) -> None:
         self.saved = saved
         self.is_known = bool(saved.weights and now.weights)
         self.other_weights = differences(saved.weights, now.weights) if self.is_known else []
@@ -97,28 +97,28 @@ def _with_values(state: Fingerprint) -> set[str]:
     return {name for name, sums in state.items() if sums[1] > 1}
 
 
-def judge(comparisons: Sequence[Comparison]) -> Verdict:
+def judge(comparisons: Sequence[OptimizerComparison]) -> ResumeVerdict:
     if not comparisons:
-        return Verdict(doubt="no optimizer has the same shapes as at the save")
+        return ResumeVerdict(doubt="no optimizer has the same shapes as at the save")
     has_loaded = any(each.has_loaded for each in comparisons)
     had_trained = any(each.other_weights or not each.is_known for each in comparisons)
     is_at_start = had_trained and all(each.is_initial for each in comparisons)
     if not has_loaded and (is_at_start or any(each.is_fresh for each in comparisons)):
-        return Verdict(has_started_over=True)
+        return ResumeVerdict(has_started_over=True)
     if lacking := tuple(dict.fromkeys(part for each in comparisons for part in each.lacking)):
-        return Verdict(lacking=lacking)
+        return ResumeVerdict(lacking=lacking)
     if not all(each.is_known for each in comparisons):
-        return Verdict(doubt="the optimizer's state cannot be read, or another thread has written the checkpoint")
+        return ResumeVerdict(doubt="the optimizer's state cannot be read, or another thread has written the checkpoint")
     if any(each.other_weights for each in comparisons):
-        return Verdict(doubt="the weights differ: the program has saved an average, or has not loaded them")
+        return ResumeVerdict(doubt="the weights differ: the program has saved an average, or has not loaded them")
     if any(each.other_state for each in comparisons):
-        return Verdict(doubt="the optimizer's state differs from that at the save")
-    return Verdict()
+        return ResumeVerdict(doubt="the optimizer's state differs from that at the save")
+    return ResumeVerdict()
 
 
-def _read(optimizer: Any, with_values: bool = True) -> Part:
+def _read(optimizer: Any, with_values: bool = True) -> OptimizerFingerprints:
     """Never raises: the tensors may be of any kind, and the GPU may have no memory to spare."""
-    part = Part(type(optimizer).__name__, "", {}, {}, {})
+    part = OptimizerFingerprints(type(optimizer).__name__, "", {}, {}, {})
     try:
         weights = parameters_of(optimizer)
         part = part._replace(shapes=digest([str(tuple(local(weight).shape)) for weight in weights]))
@@ -138,8 +138,8 @@ class _Followed:
 
     optimizer: weakref.ref[Any]
     initial: Fingerprint = field(default_factory=dict)
-    comparison: Comparison | None = None
-    left: Part | None = None
+    comparison: OptimizerComparison | None = None
+    left: OptimizerFingerprints | None = None
     steps: int = 0
 
 
@@ -148,7 +148,7 @@ class Verifier:
 
     def __init__(self, saved: Sequence[dict[str, Any]] | None) -> None:
         self._is_first_start = saved is None
-        self._saved = [Part(**part) for part in saved or ()]
+        self._saved = [OptimizerFingerprints(**part) for part in saved or ()]
         self._followed: dict[int, _Followed] = {}  # by ID, because an optimizer need not be hashable
         self._stepping: list[_Followed] = []  # one optimizer may call another
 
@@ -182,9 +182,9 @@ class Verifier:
         elif self._saved:
             self._compare(followed, _read(optimizer))
 
-    def _compare(self, followed: _Followed, now: Part) -> None:
+    def _compare(self, followed: _Followed, now: OptimizerFingerprints) -> None:
         """Of several optimizers with the same shapes, as in a GAN, the most similar counts."""
-        options = [Comparison(saved, now) for saved in self._saved if saved.shapes == now.shapes]
+        options = [OptimizerComparison(saved, now) for saved in self._saved if saved.shapes == now.shapes]
         if options:
             followed.comparison = min(options, key=lambda each: (len(each.other_weights), not each.is_initial))
             followed.initial = followed.comparison.saved.initial
@@ -203,7 +203,7 @@ class Verifier:
             self._compare(followed, now)
 
     @property
-    def _comparisons(self) -> list[Comparison]:
+    def _comparisons(self) -> list[OptimizerComparison]:
         return [followed.comparison for followed in self._followed.values() if followed.comparison]
 
     def is_ready(self, step: int) -> bool:
@@ -211,13 +211,13 @@ class Verifier:
         equal = sum(each.is_equal for each in self._comparisons)
         return equal >= len(self._saved) or (step >= LOAD_STEPS and len(self._followed) >= len(self._saved))
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ResumeVerdict:
         for followed in self._followed.values():
             self._look_for_load(followed)
             followed.left = None
         verdict = judge(self._comparisons)
-        if verdict == Verdict() and len(self._comparisons) < len(self._saved):
-            verdict = Verdict(doubt="an optimizer of the save has not been seen again")
+        if verdict == ResumeVerdict() and len(self._comparisons) < len(self._saved):
+            verdict = ResumeVerdict(doubt="an optimizer of the save has not been seen again")
         self._saved = []
         return verdict
 

@@ -25,12 +25,19 @@ from typing import Any
 from slurm_ft.core.preset import NUMBERS, Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import SET_ASIDE, CheckpointFiles
-from slurm_ft.train.presets.journal import DISCARDED, LOAD_STEPS, MAX_OPEN_WRITES, Checkpoint, Journal, Start
-from slurm_ft.train.presets.resume_check import Options, ResumeCheck
+from slurm_ft.train.presets.journal import (
+    DISCARDED,
+    LOAD_STEPS,
+    MAX_OPEN_WRITES,
+    Journal,
+    ObservedCheckpoint,
+    ProcessStart,
+)
+from slurm_ft.train.presets.resume_check import ResumeCheck, ResumeOptions
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
-from slurm_ft.train.runtime.monitors.own_saves import Save
+from slurm_ft.train.runtime.monitors.own_saves import OwnSave
 from slurm_ft.util import kept_files
 
 BARE_SECONDS = 60.0
@@ -53,7 +60,7 @@ class _Write:
     began_at: float = field(default_factory=time.monotonic)
 
     @property
-    def checkpoint(self) -> Checkpoint:
+    def checkpoint(self) -> ObservedCheckpoint:
         return self.files.checkpoint
 
 
@@ -66,7 +73,9 @@ class Watcher:
         was_asked: Whether the program has been sent its save signal.
     """
 
-    def __init__(self, preset: Preset, journal: Journal, start: Start, total: int | None, options: Options) -> None:
+    def __init__(
+        self, preset: Preset, journal: Journal, start: ProcessStart, total: int | None, options: ResumeOptions
+    ) -> None:
         self._preset = preset
         self._journal = journal
         self._start = start
@@ -129,7 +138,7 @@ class Watcher:
 
     # The statement of protection
 
-    def on_stray_save(self, save: Save) -> None:
+    def on_stray_save(self, save: OwnSave) -> None:
         """Follows a save that no pattern matches. It may be an export, or the best model so far."""
         patterns = " or ".join(self._preset.checkpoints)
         problem = f"the program has saved {save.path}, which does not match {patterns}"
@@ -187,7 +196,7 @@ class Watcher:
             if self._request and not self._writes and self.newest and self.newest.step == self.step:
                 self._new_report(self.newest).finish(self.newest.path)
 
-    def _new_report(self, checkpoint: Checkpoint) -> PendingCheckpoint:
+    def _new_report(self, checkpoint: ObservedCheckpoint) -> PendingCheckpoint:
         request = self._request
         self._request = ""
         report = PendingCheckpoint(request or checkpoint.id, checkpoint.step, not request, final=False, removable=False)
@@ -235,7 +244,7 @@ class Watcher:
         is_unproven = self.resumed is not None and self.resumed.path == path and not self.resumed.is_complete
         return is_unproven and self._updates > 0 and not self._has_begun
 
-    def _own_checkpoints(self) -> list[Checkpoint]:
+    def _own_checkpoints(self) -> list[ObservedCheckpoint]:
         return self._journal.of_training(self._start.training)
 
     def _begin(self, path: str, values: dict[str, str], background: threading.Thread | None) -> None:
@@ -262,7 +271,7 @@ class Watcher:
             self._give_up(self._writes[0])
         begun_before = self._last_begun
         step = self._step_of(values, is_training_thread=background is None)
-        checkpoint = Checkpoint(self._start.training, path, values, step, self._start.ranks)
+        checkpoint = ObservedCheckpoint(self._start.training, path, values, step, self._start.ranks)
         files = CheckpointFiles(self._preset, checkpoint, self._journal)
         at_same_path = [each for each in self._own_checkpoints() if each.path == path and each.is_complete]
         files.note_stale_evidence(at_same_path[-1] if at_same_path else None)

@@ -22,7 +22,7 @@ from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.util.debug_log import debug
@@ -33,7 +33,7 @@ MAX_HOLDERS = 2
 """The keepers that a rank is told of for each piece, besides that of its own node."""
 
 
-class Locations(NamedTuple):
+class PieceLocations(NamedTuple):
     """Where the pieces of a checkpoint are: on which nodes in memory, and in which places in storage."""
 
     manifest: Manifest
@@ -44,7 +44,7 @@ class Locations(NamedTuple):
 class Catalog:
     """Only rank 0 searches or changes the catalog."""
 
-    def __init__(self, training: Training) -> None:
+    def __init__(self, training: JournaledTraining) -> None:
         self.training = training
         self._key = str(training.folder)
         run = os.environ.get(env.RUN)
@@ -125,7 +125,7 @@ class Catalog:
         if self.keepers is not None and folders:
             self.keepers.forget(holdings, self._key, folders)
 
-    def locate(self, checkpoint: Candidate) -> Locations | None:
+    def locate(self, checkpoint: Candidate) -> PieceLocations | None:
         holdings = self._survey()
         manifest = self._manifests(holdings).get(checkpoint.name)
         if manifest is None:
@@ -136,7 +136,7 @@ class Catalog:
             hosts = sorted(held.get(piece, ()))
             first = number % max(1, len(hosts))  # spreads the readers over the holders
             holders[piece] = (hosts[first:] + hosts[:first])[:MAX_HOLDERS]
-        return Locations(manifest, holders, self.training.places)
+        return PieceLocations(manifest, holders, self.training.places)
 
     def set_aside(self, checkpoint: Candidate, why: str) -> None:
         """Takes a checkpoint out of use. Only the last such checkpoint keeps its files, because they are large."""

@@ -19,7 +19,7 @@ from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import journal, released
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world import volatile
@@ -29,7 +29,7 @@ from slurm_ft.util.debug_log import debug
 OWN_NAME = "give each training its own directory (output_dir, default_root_dir), or its own name in `keep`"
 
 
-class Start(NamedTuple):
+class TrainingStart(NamedTuple):
     """A training that is about to start.
 
     Attributes:
@@ -57,7 +57,7 @@ def digest_name(name: str) -> str:
     return hashlib.sha256(repr(volatile.mask(name)).encode()).hexdigest()[:12]
 
 
-def claim(start: Start) -> Training:
+def claim(start: TrainingStart) -> JournaledTraining:
     """Returns the entry of the training, which may be new. It may stop the replica."""
     _ending.settle()
     known = journal.trainings()
@@ -101,7 +101,7 @@ def claim(start: Start) -> Training:
     return training
 
 
-def _known(training: Training, new: Identity, known: Sequence[Training]) -> Known:
+def _known(training: JournaledTraining, new: Identity, known: Sequence[JournaledTraining]) -> Known:
     entry = training.entry
     # With --no-pin-files, any restart may bring an edit. But only the user's resubmission can rename a training.
     may_be_edited = not training.has_same_files and entry.identity.name == new.name
@@ -117,14 +117,14 @@ def _known(training: Training, new: Identity, known: Sequence[Training]) -> Know
     )
 
 
-def _was_passed_by(training: Training, known: Sequence[Training]) -> bool:
+def _was_passed_by(training: JournaledTraining, known: Sequence[JournaledTraining]) -> bool:
     """Returns whether this attempt has started a later training of the same name, and so has skipped this one."""
     started = (each.entry for each in known if each.is_claimed)
     named = (entry for entry in started if entry.identity.name == training.entry.identity.name)
     return any(entry.place > training.entry.place for entry in named)
 
 
-def _builds_on_new_result(training: Training, new: Identity, predecessors: str) -> bool:
+def _builds_on_new_result(training: JournaledTraining, new: Identity, predecessors: str) -> bool:
     """Returns whether a resubmission has trained an earlier stage again, and so changed this one's initial weights."""
     has_other_weights = training.entry.identity.weights not in ("", new.weights) and not new.has_loaded
     recorded = training.entry.predecessors
@@ -132,7 +132,7 @@ def _builds_on_new_result(training: Training, new: Identity, predecessors: str) 
     return training.is_resubmitted and has_retrained and has_other_weights and not training.entry.is_over
 
 
-def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
+def _match_released(start: TrainingStart, usable: Collection[JournaledTraining]) -> Match | None:
     waiting = [each for each in usable if each.entry.released_key and not each.is_claimed]
     keys = released.keys(start.name) if waiting else ()
     same_place = [each for each in waiting if each.entry.released_key in keys]
@@ -140,7 +140,7 @@ def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
     return Match(same[0].folder.name, rule="the key of an earlier release") if len(same) == 1 else None
 
 
-def _begin(start: Start, known: Sequence[Training]) -> Training:
+def _begin(start: TrainingStart, known: Sequence[JournaledTraining]) -> JournaledTraining:
     training = journal.new_training(number=len(known))
     earlier = [each.entry for each in known if not each.is_claimed]
     was_run = any(entry.abandoned and entry.identity.name == start.identity.name for entry in earlier)
@@ -150,7 +150,9 @@ def _begin(start: Start, known: Sequence[Training]) -> Training:
     return training
 
 
-def _announce_new(start: Start, waiting: Sequence[Training], in_doubt: Sequence[Training], is_forced: bool) -> None:
+def _announce_new(
+    start: TrainingStart, waiting: Sequence[JournaledTraining], in_doubt: Sequence[JournaledTraining], is_forced: bool
+) -> None:
     """Precedes a start from the beginning. `waiting` are the trainings that this attempt has not started."""
     new = start.identity
     interrupted = [each for each in waiting if not each.entry.is_over]
@@ -173,13 +175,13 @@ def _announce_new(start: Start, waiting: Sequence[Training], in_doubt: Sequence[
         each.abandon()
 
 
-def _shared_directory(training: Training, directories: Collection[str]) -> str:
+def _shared_directory(training: JournaledTraining, directories: Collection[str]) -> str:
     used = {os.path.dirname(each.path) for each in training.entry.usable_checkpoints()}
     real = set(map(os.path.realpath, used))
     return next((directory for directory in directories if os.path.realpath(directory) in real), "")
 
 
-def _difference(earlier: Training, new: Identity, is_in_doubt: bool) -> str:
+def _difference(earlier: JournaledTraining, new: Identity, is_in_doubt: bool) -> str:
     if is_in_doubt:
         return "this training cannot be told from an interrupted one"
     old = earlier.entry.identity
@@ -189,7 +191,7 @@ def _difference(earlier: Training, new: Identity, is_in_doubt: bool) -> str:
     return f"it differs from {kind} training ({found[0] if found else f'in {other}'})"
 
 
-def _would_duplicate(start: Start, earlier: Training) -> bool:
+def _would_duplicate(start: TrainingStart, earlier: JournaledTraining) -> bool:
     """A loop that skips a finished training gives the next one its initial weights and its split."""
     new = start.identity
     old = earlier.entry.identity
@@ -197,14 +199,14 @@ def _would_duplicate(start: Start, earlier: Training) -> bool:
     return is_equal and _has_draws_of_finished(start, earlier)
 
 
-def _has_draws_of_finished(start: Start, earlier: Training) -> bool:
+def _has_draws_of_finished(start: TrainingStart, earlier: JournaledTraining) -> bool:
     entry = earlier.entry
     has_its_seed = bool(start.seed) and entry.draws.startswith(start.seed) and start.is_unseeded is not False
     has_its_weights = entry.identity.weights == start.identity.weights and not start.identity.has_loaded
     return entry.is_over and has_its_seed and has_its_weights
 
 
-def _warn_of_inherited_seeds(start: Start, waiting: Sequence[Training]) -> None:
+def _warn_of_inherited_seeds(start: TrainingStart, waiting: Sequence[JournaledTraining]) -> None:
     """Warns if the next process of a shell loop may have been taken for one that died after its training.
 
     It cannot get new seeds at its start, where it looks like the same process behind a wrapper that has changed a
@@ -219,13 +221,13 @@ def _warn_of_inherited_seeds(start: Start, waiting: Sequence[Training]) -> None:
         )
 
 
-def _has_other_draws(training: Training, start: Start) -> bool:
+def _has_other_draws(training: JournaledTraining, start: TrainingStart) -> bool:
     entry = training.entry
     has_other_weights = not start.identity.has_loaded and start.identity.weights != entry.identity.weights
     return entry.draws not in ("", start.draws) and bool(start.is_unseeded or has_other_weights)
 
 
-def _move_on(training: Training) -> None:
+def _move_on(training: JournaledTraining) -> None:
     """Ends the trainings that this attempt has started before."""
     for other in training.others:
         # A process may keep several states at once, under different names.
@@ -242,9 +244,9 @@ class _Ending:
     """
 
     def __init__(self) -> None:
-        self._training: Training | None = None
+        self._training: JournaledTraining | None = None
 
-    def watch(self, training: Training) -> None:
+    def watch(self, training: JournaledTraining) -> None:
         self._training = training
         observer.before_write.subscribe(self._before_write)
         observer.before_save.subscribe(self._before_write)
@@ -264,13 +266,13 @@ class _Ending:
         observer.before_write.unsubscribe(self._before_write)
         observer.before_save.unsubscribe(self._before_write)
         if self._training is not None:
-            with Training(self._training.folder).changing() as entry:  # a later training may have changed it
+            with JournaledTraining(self._training.folder).changing() as entry:  # a later training may have changed it
                 entry.may_be_skipped = may_be_skipped
 
 
 _ending = _Ending()
 
 
-def watch_ending(training: Training) -> None:
+def watch_ending(training: JournaledTraining) -> None:
     if training.is_writer and training.identity.name == digest_name(""):
         _ending.watch(training)

@@ -9,12 +9,12 @@ import os
 import sys
 from collections.abc import Mapping
 
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.world.volatile import mask
 
 
-def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, str]:
+def keep_first(training: JournaledTraining, directories: Mapping[str, str]) -> dict[str, str]:
     """Takes the script's directories by their role, and returns those that it must replace. A collective."""
     local = {role: os.path.abspath(path) for role, path in directories.items() if "://" not in path}
     outputs, patterns, replaced = collectives.replica().broadcast(lambda: _choose(training, local))
@@ -25,7 +25,7 @@ def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, 
     return {role: path for role, path in replaced.items() if role in local}
 
 
-def _choose(training: Training, directories: Mapping[str, str]) -> tuple[dict[str, str], ...]:
+def _choose(training: JournaledTraining, directories: Mapping[str, str]) -> tuple[dict[str, str], ...]:
     """Returns the entry's outputs and patterns, and the first directories that replace new ones."""
     # Masked now, because only this job knows its ID.
     patterns = {role: mask(path) for role, path in directories.items()}

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.journal import Begun, Saved, Training
+from slurm_ft.train.recovery.journal import Begun, JournaledTraining, SavedCheckpoint
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.fingerprint import Fingerprint, differences
@@ -39,7 +39,7 @@ WRITTEN_LAST = ("trainer_state.json", "meta.pt", "latest")
 """The files with which Trainer, FSDP and DeepSpeed complete a directory."""
 
 
-class Record(NamedTuple):
+class CheckpointRecord(NamedTuple):
     """Stored as a dictionary, so that the class can move. A new field needs a default."""
 
     step: int
@@ -62,7 +62,7 @@ def _is_weight(name: str) -> bool:
 class Checkpoints:
     """All ranks call the methods that change the list of checkpoints. Only rank 0 touches files."""
 
-    def __init__(self, training: Training) -> None:
+    def __init__(self, training: JournaledTraining) -> None:
         self._training = training
         self._entry = training.entry
 
@@ -87,7 +87,7 @@ class Checkpoints:
             entry.begun = [each for each in entry.begun if each.path != path]
             entry.overwritten |= path in entry.needs
 
-    def add(self, step: int, path: str, record: Record | None, has_trained_weights: bool = True) -> None:
+    def add(self, step: int, path: str, record: CheckpointRecord | None, has_trained_weights: bool = True) -> None:
         """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0.
 
         A checkpoint without the trained weights may have averaged ones. It ranks behind the others of its step.
@@ -102,7 +102,7 @@ class Checkpoints:
         position = len(listed)
         while not has_trained_weights and position and listed[position - 1].step == step:
             position -= 1
-        listed.insert(position, Saved(step, path))
+        listed.insert(position, SavedCheckpoint(step, path))
         with training.changing() as entry:
             entry.checkpoints = listed
             entry.lacks_checkpoints = False
@@ -111,7 +111,7 @@ class Checkpoints:
     def _record_file(self, path: str) -> Path:
         return self._training.folder / f"record-{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
 
-    def _write_record(self, path: str, record: Record | None) -> None:
+    def _write_record(self, path: str, record: CheckpointRecord | None) -> None:
         file = self._record_file(path)
         try:
             file.unlink(missing_ok=True)  # if the write fails, an outdated record must not condemn the checkpoint
@@ -139,14 +139,16 @@ class Checkpoints:
         """Returns the complete checkpoint that was written last."""
         entry = self._entry
         # The writer may have died just before `add`, and its framework may have deleted all older checkpoints.
-        unrecorded = [Saved(step, path) for step, path, before in entry.begun[-1:] if _written_at(path) != before]
+        unrecorded = [
+            SavedCheckpoint(step, path) for step, path, before in entry.begun[-1:] if _written_at(path) != before
+        ]
         for step, path in (*reversed(entry.checkpoints), *unrecorded):
             if path and path not in entry.rejected and is_complete(path):
                 return Candidate(DISK, step, path=path)
             debug(f"dropped {path}: {'it has failed to verify' if path in entry.rejected else 'it is torn or gone'}")
         return None
 
-    def record(self, path: str) -> Record | None:
+    def record(self, path: str) -> CheckpointRecord | None:
         """Returns None for a checkpoint of an earlier release, or one that this training has not written."""
 
         def read() -> dict[str, Any]:
@@ -155,10 +157,10 @@ class Checkpoints:
 
         with contextlib.suppress(FileNotFoundError):
             stored = retry(read)
-            return Record(**stored)
+            return CheckpointRecord(**stored)
         return None
 
-    def distribute_record(self, path: str) -> Record | None:
+    def distribute_record(self, path: str) -> CheckpointRecord | None:
         """Like `record`, but a collective. Each rank receives only its own entry of `small_state`, and none if the
         number of ranks has changed."""
         group = collectives.replica()

@@ -34,7 +34,7 @@ OUTDATED = "outdated"
 """An empty file beside an entry whose last change could not be written. A full disk still takes an empty file."""
 
 
-class Saved(NamedTuple):
+class SavedCheckpoint(NamedTuple):
     """An ordinary checkpoint from which training can resume."""
 
     step: int
@@ -50,7 +50,7 @@ class Begun(NamedTuple):
 
 
 @dataclass
-class Entry:
+class JournalEntry:
     """What the journal knows of one training. The field names are stored, and a new field needs a default."""
 
     # Which training it is
@@ -106,7 +106,7 @@ class Entry:
     # Where its states are
     origin: Candidate | None = None
     """The checkpoint from which the script has asked to start."""
-    checkpoints: list[Saved] = field(default_factory=list)
+    checkpoints: list[SavedCheckpoint] = field(default_factory=list)
     """In the order in which they were written. After a rollback, that is not the order of the steps."""
     lacks_checkpoints: bool = False
     """Whether newer ones may exist, because a change of this entry was lost. It holds until the next checkpoint."""
@@ -143,7 +143,7 @@ class Entry:
     format: int = FORMAT
 
     @staticmethod
-    def read(folder: Path) -> Entry | None:
+    def read(folder: Path) -> JournalEntry | None:
         """Returns None for a missing or corrupt file. Other errors propagate, because training would start over."""
         try:
             stored = dict(json.loads(retry(read_shared, folder / TRAINING_NOTES)))
@@ -152,10 +152,12 @@ class Entry:
             return None
         if "format" not in stored:
             stored = released.upgrade(stored)
-        entry = Entry(**{each.name: stored[each.name] for each in dataclasses.fields(Entry) if each.name in stored})
+        entry = JournalEntry(
+            **{each.name: stored[each.name] for each in dataclasses.fields(JournalEntry) if each.name in stored}
+        )
         entry.identity = Identity(**stored["identity"])
         entry.origin = Candidate(*entry.origin) if entry.origin else None
-        entry.checkpoints = [Saved(*each) for each in entry.checkpoints]
+        entry.checkpoints = [SavedCheckpoint(*each) for each in entry.checkpoints]
         entry.begun = [Begun(*each) for each in entry.begun]
         return entry
 
@@ -172,30 +174,30 @@ class Entry:
     def submission_id(self) -> str:
         return self.submission.partition(".")[0]
 
-    def usable_checkpoints(self) -> list[Saved]:
+    def usable_checkpoints(self) -> list[SavedCheckpoint]:
         """Returns the checkpoints that are files, still exist and were not rejected, with the last written first."""
         listed = (each for each in reversed(self.checkpoints) if each.path not in self.rejected)
         return [each for each in listed if "://" in each.path or os.path.exists(refreshed(each.path))]
 
 
-class Training:
+class JournaledTraining:
     """One training in one attempt. All ranks hold the same entry and make the same changes. Only rank 0 writes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        stored = Entry.read(folder)
-        self.entry = stored or Entry()
+        stored = JournalEntry.read(folder)
+        self.entry = stored or JournalEntry()
         self.is_new = stored is None
         self.entry.lacks_checkpoints |= os.path.exists(folder / OUTDATED)
         self.is_writer = True
         self.identity = self.entry.identity
         """What it is given in this attempt."""
         self.draws = ""
-        """`Entry.draws` in this attempt."""
+        """`JournalEntry.draws` in this attempt."""
         self.position = 0
         """How many trainings this process has started before."""
         self.predecessors = ""
-        """`Entry.predecessors` in this attempt."""
+        """`JournalEntry.predecessors` in this attempt."""
         self.has_other_draws = False
         """Whether this attempt's start-up has drawn other random numbers than the one whose state it resumes."""
         self.repeats_draws = False
@@ -203,7 +205,7 @@ class Training:
         self.may_be_repeated = False
         """Whether this is a new entry for what an earlier attempt may have trained already."""
         self.submission = Submission()
-        self.others: list[Training] = []
+        self.others: list[JournaledTraining] = []
         """The run's other trainings, oldest first, as they were when this one began."""
         self.hosts = [os.environ.get(env.HOST, "")]
         """The node of each rank."""
@@ -211,7 +213,7 @@ class Training:
         """Keeps apart the states that two attempts have at the same step."""
 
     @contextlib.contextmanager
-    def changing(self) -> Iterator[Entry]:
+    def changing(self) -> Iterator[JournalEntry]:
         """Yields the entry. At the end of the block, any changes to it are on disk."""
         before = self._encode()
         yield self.entry
@@ -387,14 +389,14 @@ def _root() -> Path:
     return Path(os.environ[env.JIT_DIR], os.environ.get(env.REPLICA, "0"))
 
 
-def trainings() -> list[Training]:
+def trainings() -> list[JournaledTraining]:
     """Returns the replica's trainings, oldest first."""
-    found = (Training(notes.parent) for notes in _root().glob(f"*/{TRAINING_NOTES}"))
+    found = (JournaledTraining(notes.parent) for notes in _root().glob(f"*/{TRAINING_NOTES}"))
     return sorted(found, key=lambda training: training.entry.number)
 
 
-def new_training(number: int) -> Training:
+def new_training(number: int) -> JournaledTraining:
     """Returns a training that is not on disk yet."""
-    training = Training(_root() / secrets.token_hex(6))
+    training = JournaledTraining(_root() / secrets.token_hex(6))
     training.entry.number = number
     return training

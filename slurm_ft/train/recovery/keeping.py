@@ -19,12 +19,12 @@ from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery import last_save, step_state
 from slurm_ft.train.recovery.candidate import LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.jit.store import JitStore
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.loop_recovery import LoopRecovery
 from slurm_ft.train.recovery.memory import selection
 from slurm_ft.train.recovery.memory.live_store import LiveStore
 from slurm_ft.train.recovery.memory.moving import MovingState
-from slurm_ft.train.recovery.memory.snapshot_store import Policy, SnapshotStore
+from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy, SnapshotStore
 from slurm_ft.train.recovery.opening import require_own_draws
 from slurm_ft.train.recovery.resume import Recovery, Store, describe, newest
 from slurm_ft.train.recovery.script_checkpoints import warn_of_no_record
@@ -72,7 +72,7 @@ def _key(environ: Mapping[str, str], name: str) -> str:
     return ".".join(filter(None, (f"{environ.get(env.REPLICA, '0')}-{environ.get('RANK', '0')}", name)))
 
 
-def _entry_name(name: str, training: Training | None) -> str:
+def _entry_name(name: str, training: JournaledTraining | None) -> str:
     """Each training has its own entries in the keeper, so that none can restore another's."""
     return f"{name}-{training.entry.number}" if training and training.entry.number else name
 
@@ -89,10 +89,10 @@ class Kept:
         self,
         sources: TrainingState,
         modes: frozenset[str],
-        policy: Policy,
+        policy: SnapshotPolicy,
         environ: Mapping[str, str],
         name: str,
-        training: Training | None = None,
+        training: JournaledTraining | None = None,
         jit: JitStore | None = None,
         owner: Hashable = None,
     ) -> None:

@@ -22,7 +22,7 @@ from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints, warn_of_no_record
 from slurm_ft.train.recovery.step_state import StepState
@@ -52,7 +52,7 @@ class LoopRecovery:
 
     def __init__(
         self,
-        training: Training,
+        training: JournaledTraining,
         recovery: Recovery,
         sources: TrainingState,
         jit: JitStore | None,

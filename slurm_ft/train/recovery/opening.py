@@ -16,7 +16,7 @@ import torch
 from slurm_ft import env
 from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import datasets, tensor_bytes
 from slurm_ft.train.state.shards import local
@@ -60,10 +60,10 @@ class Given(NamedTuple):
     has_loaded: bool = False
 
 
-def open_training(describe: Callable[[], Given]) -> Training:
+def open_training(describe: Callable[[], Given]) -> JournaledTraining:
     """Returns the training that the caller starts. A collective, in which only rank 0 calls `describe`."""
 
-    def claim() -> Training:
+    def claim() -> JournaledTraining:
         claimed = claiming.claim(_start(describe()))
         claimed.hosts = hosts
         Catalog(claimed).store_earlier_results()
@@ -78,7 +78,7 @@ def open_training(describe: Callable[[], Given]) -> Training:
     return training
 
 
-def require_own_draws(training: Training) -> None:
+def require_own_draws(training: JournaledTraining) -> None:
     """Precedes a start from the beginning. A collective, which raises if the replica needs new seeds."""
     if training.repeats_draws:
         training.abandon()  # it has no state, and the next attempt may have other data
@@ -90,7 +90,7 @@ def require_own_draws(training: Training) -> None:
         )
 
 
-def _start(given: Given) -> claiming.Start:
+def _start(given: Given) -> claiming.TrainingStart:
     position = next(_positions)
     stage = _count_stage(given.modules)
     is_unseeded = seeds.is_default(torch.initial_seed()) if given.seed is None else None
@@ -113,7 +113,7 @@ def _start(given: Given) -> claiming.Start:
         ids=volatile.hexadecimal_ids(given.name),
         aliases=[claiming.digest_name(name) for name in volatile.without_job_id(given.name)],
     )
-    return claiming.Start(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
+    return claiming.TrainingStart(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
 
 
 def hyperparameters(values: Mapping[str, Any], prefix: str = "") -> dict[str, str]:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.recovery.flushing import flush_checkpoint
 from slurm_ft.train.runtime import progress
 from slurm_ft.util.files import absolute
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 MAX_ERROR_LENGTH = 2000
 """Error messages are cut to this many characters. They may contain a traceback from each rank."""
 
-written: Event[Callable[[int], None]] = Event()
+written: Publisher[Callable[[int], None]] = Publisher()
 """Gets the step of each checkpoint of which this rank has written its part, in any thread."""
 
 

@@ -27,7 +27,7 @@ MAX_DEPTH = 4
 
 
 def upgrade(notes: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the fields of `journal.Entry`. Those that have kept their name and meaning are among the notes."""
+    """Returns the fields of `JournalEntry`. Those that have kept their name and meaning are among the notes."""
     old = notes.get("identity", {})
     has_started = "started_in" in notes
     return {

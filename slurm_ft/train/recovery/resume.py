@@ -22,10 +22,10 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.conditions import Conditions
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
-from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
+from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.world import phase, results
 from slurm_ft.train.world.identity import LENGTHS, changes
 from slurm_ft.util.debug_log import debug
@@ -88,7 +88,7 @@ class Recovery:
     `training` is None where the journal does not apply, as with torchft, whose replicas heal from each other.
     """
 
-    def __init__(self, training: Training | None) -> None:
+    def __init__(self, training: JournaledTraining | None) -> None:
         self._training = training
         self._offers: dict[Candidate, Store] = {}
         self._has_fallen_back = training is not None and bool(training.entry.rejected)
@@ -173,7 +173,7 @@ class Recovery:
         self._offers[self.chosen].restore(self.chosen)
 
     def _fall_back(self, failed: Candidate, store: Store, error: InvalidState) -> None:
-        if isinstance(error, Unavailable):  # a state that is really lost is not offered again
+        if isinstance(error, StateUnavailable):  # a state that is really lost is not offered again
             raise RuntimeError(f"cannot read {describe(failed)}: {error}; the next attempt looks for it again")
         if isinstance(error, Misfit):
             self._require_force(failed, str(error))
@@ -288,7 +288,7 @@ class Recovery:
         progress.report_phase("resumed" if lacking or doubt else "healed", source=resumed.source, step=step)
 
 
-def _require_only_longer(training: Training) -> None:
+def _require_only_longer(training: JournaledTraining) -> None:
     """More steps at another learning rate are a new experiment, which must not take over the old one's checkpoints."""
     settings = {name: value for name, value in training.identity.settings.items() if name not in LENGTHS}
     if found := changes(training.entry.identity.settings, settings):
@@ -298,7 +298,7 @@ def _require_only_longer(training: Training) -> None:
         )
 
 
-def _redrawn_since(resumed: Candidate, training: Training) -> list[str]:
+def _redrawn_since(resumed: Candidate, training: JournaledTraining) -> list[str]:
     """Other random numbers make a finished training look new. But its script may still resume from its checkpoint."""
     new = training.identity
     for other in training.others:
@@ -309,7 +309,7 @@ def _redrawn_since(resumed: Candidate, training: Training) -> list[str]:
     return []
 
 
-def _changes_since_success(training: Training) -> list[str]:
+def _changes_since_success(training: JournaledTraining) -> list[str]:
     success = training.submission.success
     assert success is not None
     if success.files is None:

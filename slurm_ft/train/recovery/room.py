@@ -10,12 +10,12 @@ from slurm_ft import env
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.util.capacity import available_memory, free_bytes
 from slurm_ft.util.units import format_bytes
 
 
-def check_soon(training: Training, size: int, memory_needed: int = 0) -> None:
+def check_soon(training: JournaledTraining, size: int, memory_needed: int = 0) -> None:
     """Follows the first update, which has created the optimizer's state. A quota may take a while to read.
 
     `size` is that of the whole state, and `memory_needed` what this node's keeper would have to hold after a failure.
@@ -31,7 +31,7 @@ def publish_size(size: int) -> None:
             linked_files.write(RunPaths(run).state_bytes, str(size))
 
 
-def check(training: Training, size: int, memory_needed: int) -> None:
+def check(training: JournaledTraining, size: int, memory_needed: int) -> None:
     if memory_needed and (available := available_memory()) < memory_needed:
         warn(
             "no_memory",

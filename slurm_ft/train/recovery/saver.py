@@ -317,7 +317,7 @@ def _option(name: str) -> Any:
 
 def interval_steps(default: str = "") -> int | None:
     """Returns `--save-every` if it is a number of steps. The controller handles durations."""
-    return (save_interval.parse_interval(_option("every") or default) or save_interval.Interval()).steps or None
+    return (save_interval.parse_interval(_option("every") or default) or save_interval.SaveInterval()).steps or None
 
 
 def _has_keep_saves_option() -> bool:

@@ -20,9 +20,9 @@ from typing import Any
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
-from slurm_ft.train.recovery.disk import REMEMBERED_CHECKPOINTS, Checkpoints, Record
-from slurm_ft.train.recovery.jit.store import Commit, JitStore
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.disk import REMEMBERED_CHECKPOINTS, CheckpointRecord, Checkpoints
+from slurm_ft.train.recovery.jit.store import CommittedState, JitStore
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.opening import describe_weights
 from slurm_ft.train.recovery.step_state import Packed, StepState
 from slurm_ft.train.runtime.communication import collectives
@@ -38,7 +38,7 @@ SMALL_STATE = "the RNG states and the data position, unless the script restores 
 
 
 class ScriptCheckpoints:
-    def __init__(self, training: Training, sources: TrainingState, jit: JitStore, epochs: Epochs) -> None:
+    def __init__(self, training: JournaledTraining, sources: TrainingState, jit: JitStore, epochs: Epochs) -> None:
         self._training = training
         self._checkpoints = Checkpoints(training)
         self._is_writer = training.is_writer
@@ -49,7 +49,7 @@ class ScriptCheckpoints:
         self._saved_step: int | None = None
         self._first_save: rank_state.Items = {}  # the state at the first save of that step
         self._unsettled: set[str] = set()  # the `extra` objects that have changed since
-        self._unverified: Record | None = None
+        self._unverified: CheckpointRecord | None = None
         self._epochs = epochs
         if self._is_writer:
             observer.before_save.subscribe(self._before_save)
@@ -83,13 +83,13 @@ class ScriptCheckpoints:
             cost = "will not restore the RNG states and the data position"
             warn("small_state", f"a rank does not answer, so a resume from the checkpoint of step {commit.step} {cost}")
         ranks = self._all_ranks(commit, own, [pickle.loads(payload) for payload in payloads]) if payloads else None
-        record = Record(commit.step, collectives.replica().size, self._fingerprint(), ranks, {})
+        record = CheckpointRecord(commit.step, collectives.replica().size, self._fingerprint(), ranks, {})
         self._checkpoints.add(commit.step, _name(commit.step), record)
         with self._training.changing() as entry:
             weights = describe_weights(self._sources.modules)
             entry.saved_weights = [*entry.saved_weights[-REMEMBERED_CHECKPOINTS:], weights]
 
-    def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
+    def _all_ranks(self, commit: CommittedState, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
         current = rank_state.RankState(self._sources).capture()
         self._compare_with_first_save(commit.step, dict(current))

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train.recovery.jit.store import Commit, JitStore
+from slurm_ft.train.recovery.jit.store import CommittedState, JitStore
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.tensor_layout import digest
@@ -29,7 +29,7 @@ class StepState:
         self._digest = digest(sources.signatures())
         self._parameters = [[*sources.parameters(module).values()] for module in sources.modules]
         self._samples_all = False
-        self._marked: Commit | None = None
+        self._marked: CommittedState | None = None
 
     @property
     def _sampled(self) -> list[torch.Tensor]:
@@ -45,7 +45,7 @@ class StepState:
         """Follows each commit of the state."""
         self._marked = None
         if self._jit is None or self._jit.last_commit() is None:
-            self._marked = Commit(step, stage, self._state.start_capture(self._sampled), 0, {})
+            self._marked = CommittedState(step, stage, self._state.start_capture(self._sampled), 0, {})
 
     def sample(self) -> bytes:
         """Returns a few bytes of the parameters as they are now."""

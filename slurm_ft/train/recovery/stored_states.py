@@ -5,7 +5,7 @@ from __future__ import annotations
 from slurm_ft.train.recovery.candidate import JIT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.resume import Store
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state.errors import InvalidState, Misfit
@@ -14,7 +14,7 @@ from slurm_ft.train.state.errors import InvalidState, Misfit
 class StoredStates:
     """It restores just-in-time checkpoints. A snapshot is restored by `Kept.memory_store`, if all ranks can get it."""
 
-    def __init__(self, training: Training, jit: JitStore | None = None) -> None:
+    def __init__(self, training: JournaledTraining, jit: JitStore | None = None) -> None:
         self._catalog = Catalog(training)
         self.jit = jit
         self.offered: list[Candidate] = []

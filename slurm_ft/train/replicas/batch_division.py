@@ -1,7 +1,7 @@
 """Divides the micro-batches of a global batch among the members of a quorum.
 
 Micro-batches are numbered from 0 in each training step, and each number stands for one micro-batch in every rank of a
-replica. In a *roll call*, the members gather each other's `Member.row`, and all of them derive the same shares.
+replica. In a *roll call*, the members gather each other's `RollCallAnswer.row`, and all of them derive the same shares.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Ability(enum.IntEnum):
     ABLE = 2
 
 
-class Member(NamedTuple):
+class RollCallAnswer(NamedTuple):
     """A member's answer to the roll call: whether it can compute, and the micro-batches that are in its gradient."""
 
     ability: Ability
@@ -34,12 +34,12 @@ class Member(NamedTuple):
         return [float(self.ability), *(float(number in self.held) for number in range(count))]
 
     @staticmethod
-    def from_row(row: Sequence[float]) -> Member:
+    def from_row(row: Sequence[float]) -> RollCallAnswer:
         ability, *held = row
-        return Member(Ability(int(ability)), frozenset(itertools.compress(itertools.count(), held)))
+        return RollCallAnswer(Ability(int(ability)), frozenset(itertools.compress(itertools.count(), held)))
 
 
-def assign(members: Sequence[Member], count: int) -> list[set[int]] | None:
+def assign(members: Sequence[RollCallAnswer], count: int) -> list[set[int]] | None:
     """Returns each member's share of `count` micro-batches, or None if nobody can compute.
 
     A member keeps what it holds, unless an earlier one holds some of it too: a part of a gradient cannot be taken back.

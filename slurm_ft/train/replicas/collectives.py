@@ -1,4 +1,6 @@
-"""Collectives between the same rank of all replicas in a quorum. runtime/communication/collectives.py has those within a replica.
+"""Collectives between the same rank of all replicas in a quorum.
+
+runtime/communication/collectives.py has the collectives within a replica.
 
 A collective across replicas never raises. Its failure makes the next commit vote fail, and its result is garbage.
 torchft guards only the all-reduce in that way, so gathers and broadcasts are sums to which the others add zeros.

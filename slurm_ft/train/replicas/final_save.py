@@ -94,7 +94,7 @@ def _ask_controller(id: str, step: int, member: str, awaited: str, is_first: boo
 
 def _silent_peers(member: str) -> list[str]:
     """Returns the replicas whose heartbeats have stopped, unless the script has shut all its Managers down."""
-    status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+    status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
     if status.heartbeats.get(member, math.inf) > lighthouse.MAX_HEARTBEAT_AGE:
         return []
     silent = sorted((age, name) for name, age in status.heartbeats.items() if age > SILENCE)

@@ -14,7 +14,7 @@ MAX_HEARTBEAT_AGE = 0.8
 
 
 @dataclass(frozen=True)
-class Status:
+class LighthouseStatus:
     """The Lighthouse's view of the replicas. Replica IDs have the form `replica_N:uuid`."""
 
     members: Mapping[str, int] = field(default_factory=dict)
@@ -41,13 +41,13 @@ class Status:
         return {name.split(":")[0] for name, age in self.heartbeats.items() if age < MAX_HEARTBEAT_AGE}
 
 
-def parse_status(page: str) -> Status:
+def parse_status(page: str) -> LighthouseStatus:
     """Parses the response to `GET /status`."""
     versions, heartbeats = status_page.parse(page)
-    return Status({name: fencing.step_of(version) for name, version in versions.items()}, heartbeats)
+    return LighthouseStatus({name: fencing.step_of(version) for name, version in versions.items()}, heartbeats)
 
 
-def fetch_status(url: str, timeout: float = 2.0) -> Status | None:
+def fetch_status(url: str, timeout: float = 2.0) -> LighthouseStatus | None:
     """Returns the status of the Lighthouse at `url`, or None if it does not respond within `timeout` seconds."""
     import urllib.request  # slow, and the head imports this module without ever calling this
 

@@ -35,7 +35,7 @@ from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, 
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.sync_state import Event
+from slurm_ft.train.replicas.sync_state import SyncEvent
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import local, parameters_of
@@ -187,13 +187,13 @@ class _RetryingHook:
         if not self._manager.committed:
             view.commit_failures = failures
             if fragments(self._sync.target):  # LocalSGD keeps its work
-                self._manager.on_sync_event(Event.INTERVAL_DROPPED)
+                self._manager.on_sync_event(SyncEvent.INTERVAL_DROPPED)
 
     def _retry_until_committed(self, *hook_args: Any) -> None:
         """Stops after MAX_TRIES failed votes in a row that no link explains."""
         tries = 0
         while not self._manager.committed:
-            self._manager.on_sync_event(Event.TRY_FAILED, self._manager.members)
+            self._manager.on_sync_event(SyncEvent.TRY_FAILED, self._manager.members)
             tries = 0 if self._manager.link_failed else tries + 1
             if tries == MAX_TRIES:
                 return

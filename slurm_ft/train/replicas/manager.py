@@ -45,7 +45,7 @@ from slurm_ft.train.replicas.healing.transport import PeerTransport, fabric
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.quorum_client import QuorumClient
 from slurm_ft.train.replicas.reductions import Reductions
-from slurm_ft.train.replicas.sync_state import Event, Phase, SyncState
+from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic
@@ -215,7 +215,7 @@ class Manager(ManagerBase):
         self._heal_barrier = HealBarrier(self, self._watchdog)
         torchft_patches.log_first_error_only(self)
         if self.joining:
-            self.on_sync_event(Event.FELL_BEHIND)
+            self.on_sync_event(SyncEvent.FELL_BEHIND)
         if directory is not None:
             pause.announce(pause.PEERS)
             self._provider = Provider(self, directory)
@@ -244,7 +244,7 @@ class Manager(ManagerBase):
         for name in PUBLIC_STATE:
             setattr(self, name, getattr(state, name))
 
-    def on_sync_event(self, event: Event, *facts: object) -> None:
+    def on_sync_event(self, event: SyncEvent, *facts: object) -> None:
         """Applies an event of sync_state.py. It is not for scripts."""
         self.sync_step_state = self.sync_step_state.after(event, *facts)
 
@@ -269,18 +269,20 @@ class Manager(ManagerBase):
     @property
     def warming_up(self) -> bool:
         """Whether the current training step is a warm-up."""
-        return self.sync_step_state.phase is Phase.WARMING_UP
+        return self.sync_step_state.phase is SyncPhase.WARMING_UP
 
     @warming_up.setter
     def warming_up(self, value: bool) -> None:
         if value or self.warming_up:
-            self.sync_step_state = replace(self.sync_step_state, phase=Phase.WARMING_UP if value else Phase.TRAINING)
+            self.sync_step_state = replace(
+                self.sync_step_state, phase=SyncPhase.WARMING_UP if value else SyncPhase.TRAINING
+            )
 
     def on_healed(self) -> None:
         """Records and reports a heal. Runs in the training thread, right after torchft has loaded a peer's state."""
         used_copy = getattr(self._view.transport, "has_local_state", False)
         has_outdated_weights = used_copy and self.interval is not None and self.interval.averages_weights
-        self.on_sync_event(Event.HEALED, self.interval is not None, has_outdated_weights)
+        self.on_sync_event(SyncEvent.HEALED, self.interval is not None, has_outdated_weights)
         if self.interval is not None:
             self.interval.reset_weights()
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
@@ -299,7 +301,7 @@ class Manager(ManagerBase):
     @property
     def is_left_behind(self) -> bool:
         """Whether the peers have trained on without this replica, as during its evaluation. Asks the Lighthouse."""
-        status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+        status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
         return status.has_passed(self._view.replica_id, self.current_step())
 
     def announce_handover(self) -> None:
@@ -391,7 +393,7 @@ class Manager(ManagerBase):
             self._joiner.after_first_step(self.interval)
             self._server.start(self, NO_TIMEOUT)
         yield
-        self.on_sync_event(Event.LOCAL_STEP_ENDED)
+        self.on_sync_event(SyncEvent.LOCAL_STEP_ENDED)
         if self._directory is not None:
             self._directory.transport.has_local_state = False  # a later heal needs a newer one
         self.offer_state()
@@ -471,7 +473,7 @@ class Manager(ManagerBase):
             if allow_heal and self._needs_warm_up():
                 self._start_warm_up()
                 return
-            self.on_sync_event(Event.QUORUM_REQUESTED, allow_heal)
+            self.on_sync_event(SyncEvent.QUORUM_REQUESTED, allow_heal)
             if self.joining:
                 self._join(allow_heal)
 
@@ -485,7 +487,7 @@ class Manager(ManagerBase):
         # Fail before the first all-reduce, so that no member of this quorum can commit.
         if not self._view.use_async_quorum and (absent := self._missing_members()):
             if self.errored() is None:  # after a failed heal, a member may still be ahead
-                self.on_sync_event(Event.TRY_REFUSED)
+                self.on_sync_event(SyncEvent.TRY_REFUSED)
             self._fail(f"{', '.join(absent)} may have committed, and is not in this quorum")
 
     def _begin_sync_step(self) -> None:
@@ -500,12 +502,12 @@ class Manager(ManagerBase):
             self._guard.check()
 
     def _needs_warm_up(self) -> bool:
-        has_run_a_pass = self.computes_before_quorum or self.sync_step_state.phase is not Phase.STARTED
+        has_run_a_pass = self.computes_before_quorum or self.sync_step_state.phase is not SyncPhase.STARTED
         return not has_run_a_pass and self._joiner is not None and self._joiner.needs_warm_up()
 
     def _start_warm_up(self) -> None:
         """Shows torchft a quorum that has failed, so that the all-reduces of this training step do nothing."""
-        self.on_sync_event(Event.WARM_UP_BEGAN)
+        self.on_sync_event(SyncEvent.WARM_UP_BEGAN)
         self._view.participants = 1
         self._view.quorum_future = Future[None]()
         self._view.quorum_future.set_result(None)
@@ -580,7 +582,7 @@ class Manager(ManagerBase):
                 self._guard.require_finite_weights()
             if self.sync_step_state.has_outdated_weights:
                 self._give_up(TornStateError("this rank has only an old copy of the weights, and its donors are lost"))
-        self.on_sync_event(Event.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
+        self.on_sync_event(SyncEvent.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.
@@ -597,8 +599,8 @@ class Manager(ManagerBase):
                 can heal it, or the other ranks of its replica were healed without it.
             FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
-        if self.sync_step_state.phase is Phase.WARMING_UP:
-            self.on_sync_event(Event.VOTED, False)
+        if self.sync_step_state.phase is SyncPhase.WARMING_UP:
+            self.on_sync_event(SyncEvent.VOTED, False)
             return False
 
         self._check_state()
@@ -611,7 +613,7 @@ class Manager(ManagerBase):
         heals_before = self.heals
         with self._committing_for_save():
             committed = bool(super().should_commit(timeout=timeout))
-        self.on_sync_event(Event.VOTED, committed)
+        self.on_sync_event(SyncEvent.VOTED, committed)
 
         self._after_vote()
         if not committed:
@@ -633,9 +635,9 @@ class Manager(ManagerBase):
                 own = fencing.version(self.current_step(), self.lineage)
                 self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
                 if self._fence.is_partly_healed:
-                    self.on_sync_event(Event.FELL_BEHIND)
+                    self.on_sync_event(SyncEvent.FELL_BEHIND)
             if self._failed_syncs.consult(self.last_quorum, self.current_step()):
-                self.on_sync_event(Event.LINK_BLAMED)
+                self.on_sync_event(SyncEvent.LINK_BLAMED)
         if self.link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()
 
@@ -694,7 +696,7 @@ class Manager(ManagerBase):
 
     def _give_up(self, error: RuntimeError) -> None:
         """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
-        self.on_sync_event(Event.STATE_LOST, error)
+        self.on_sync_event(SyncEvent.STATE_LOST, error)
         self.report_error(error)
 
     def _check_step(self) -> None:
@@ -703,9 +705,9 @@ class Manager(ManagerBase):
         torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
         is behind never heals.
         """
-        if self.sync_step_state.phase is not Phase.REQUESTED:  # once per quorum, because a commit advances the step
+        if self.sync_step_state.phase is not SyncPhase.REQUESTED:  # once per quorum, because a commit advances the step
             return
-        self.on_sync_event(Event.STATE_CHECKED)
+        self.on_sync_event(SyncEvent.STATE_CHECKED)
         quorum = self.last_quorum
         if quorum is None or self.errored() is not None:
             return
@@ -727,7 +729,7 @@ class Manager(ManagerBase):
         """
         deadline = time.monotonic() + DISCOVERY_TIMEOUT
         while True:
-            status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+            status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
             alive = {name for name, age in status.heartbeats.items() if age < lighthouse.MAX_HEARTBEAT_AGE}
             if self.members <= alive or time.monotonic() > deadline:
                 return sorted(alive - self.members)
@@ -744,7 +746,7 @@ class Manager(ManagerBase):
             # later return, the confirmation and the lineage give the step one result (fencing.py).
             missing = [name for name in missing if name not in survivors.lost]
         now = time.monotonic()
-        status = lighthouse.fetch_status(lighthouse.configured_url()) if missing else lighthouse.Status()
+        status = lighthouse.fetch_status(lighthouse.configured_url()) if missing else lighthouse.LighthouseStatus()
         if status is None:
             return [name for name in missing if name not in survivors.lost]
         # A restarted replica reuses its ID, so only a heartbeat after its reported loss shows that it is alive.

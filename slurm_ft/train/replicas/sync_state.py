@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 
-class Phase(enum.Enum):
+class SyncPhase(enum.Enum):
     STARTED = enum.auto()
     """The rank has neither requested a quorum nor warmed up."""
     WARMING_UP = enum.auto()
@@ -27,7 +27,7 @@ class Phase(enum.Enum):
     """From a vote to the next request."""
 
 
-class Event(enum.Enum):
+class SyncEvent(enum.Enum):
     WARM_UP_BEGAN = enum.auto()
     QUORUM_REQUESTED = enum.auto()
     HEALED = enum.auto()
@@ -47,7 +47,7 @@ class Event(enum.Enum):
 class SyncState:
     """What a rank knows about its sync steps. The Manager's docstring describes the fields that are public there."""
 
-    phase: Phase = Phase.STARTED
+    phase: SyncPhase = SyncPhase.STARTED
 
     # The training state
     heals: int = 0
@@ -70,7 +70,7 @@ class SyncState:
     has_refused_try: bool = False
     """Whether this rank had the quorum's newest state, and failed the try before its first all-reduce."""
 
-    def after(self, event: Event, *facts: object) -> SyncState:
+    def after(self, event: SyncEvent, *facts: object) -> SyncState:
         """Returns the next state. `facts` are the further arguments of the event's handler."""
         handler = TRANSITIONS[self.phase].get(event)
         return handler(self, *facts) if handler else self
@@ -85,12 +85,12 @@ def _fell_behind(state: SyncState) -> SyncState:
 
 
 def _warm_up_began(state: SyncState) -> SyncState:
-    return replace(state, phase=Phase.WARMING_UP)
+    return replace(state, phase=SyncPhase.WARMING_UP)
 
 
 def _warm_up_ended(state: SyncState, committed: bool) -> SyncState:
     """Counts the warm-up as a vote, so that the loop repeats its training step."""
-    return replace(state, phase=Phase.TRAINING, syncs=state.syncs + 1)
+    return replace(state, phase=SyncPhase.TRAINING, syncs=state.syncs + 1)
 
 
 # --- The sync step ---------------------------------------------------------------------------------------------------
@@ -98,7 +98,9 @@ def _warm_up_ended(state: SyncState, committed: bool) -> SyncState:
 
 def _quorum_requested(state: SyncState, may_heal: bool) -> SyncState:
     """Begins a sync step. Without heals, members may be at different steps, so there is nothing to check."""
-    return replace(state, phase=Phase.REQUESTED if may_heal else Phase.REDUCING, weight=None, has_refused_try=False)
+    return replace(
+        state, phase=SyncPhase.REQUESTED if may_heal else SyncPhase.REDUCING, weight=None, has_refused_try=False
+    )
 
 
 def _healed(state: SyncState, replaces_work: bool, has_outdated_weights: bool) -> SyncState:
@@ -113,7 +115,7 @@ def _healed(state: SyncState, replaces_work: bool, has_outdated_weights: bool) -
 
 
 def _state_checked(state: SyncState) -> SyncState:
-    return replace(state, phase=Phase.REDUCING)
+    return replace(state, phase=SyncPhase.REDUCING)
 
 
 def _contributors_counted(state: SyncState, contributors: float, participants: int) -> SyncState:
@@ -127,7 +129,7 @@ def _state_lost(state: SyncState, error: RuntimeError) -> SyncState:
 
 def _voted(state: SyncState, committed: bool) -> SyncState:
     """Ends a sync step. After a commit this rank has the quorum's state, whether or not it was healed."""
-    voted = replace(state, phase=Phase.TRAINING, syncs=state.syncs + 1, committed=committed, link_failed=False)
+    voted = replace(state, phase=SyncPhase.TRAINING, syncs=state.syncs + 1, committed=committed, link_failed=False)
     return replace(voted, contributes=True, catching_up=False, has_outdated_weights=False) if committed else voted
 
 
@@ -164,28 +166,28 @@ def _local_step_ended(state: SyncState) -> SyncState:
 
 # --- The table -------------------------------------------------------------------------------------------------------
 
-Handlers = dict[Event, Callable[..., SyncState]]
+Handlers = dict[SyncEvent, Callable[..., SyncState]]
 
 _ANY_PHASE: Handlers = {  # torchft lets a script request a quorum, reduce and vote in any order
-    Event.QUORUM_REQUESTED: _quorum_requested,
-    Event.HEALED: _healed,  # with an asynchronous quorum, torchft loads the state during the vote
-    Event.CONTRIBUTORS_COUNTED: _contributors_counted,
-    Event.STATE_LOST: _state_lost,
-    Event.VOTED: _voted,
-    Event.LOCAL_STEP_ENDED: _local_step_ended,
+    SyncEvent.QUORUM_REQUESTED: _quorum_requested,
+    SyncEvent.HEALED: _healed,  # with an asynchronous quorum, torchft loads the state during the vote
+    SyncEvent.CONTRIBUTORS_COUNTED: _contributors_counted,
+    SyncEvent.STATE_LOST: _state_lost,
+    SyncEvent.VOTED: _voted,
+    SyncEvent.LOCAL_STEP_ENDED: _local_step_ended,
 }
 _WITHOUT_QUORUM: Handlers = {
     **_ANY_PHASE,
-    Event.FELL_BEHIND: _fell_behind,
-    Event.LINK_BLAMED: _link_blamed,
-    Event.TRY_FAILED: _try_failed,
-    Event.INTERVAL_DROPPED: _interval_dropped,
+    SyncEvent.FELL_BEHIND: _fell_behind,
+    SyncEvent.LINK_BLAMED: _link_blamed,
+    SyncEvent.TRY_FAILED: _try_failed,
+    SyncEvent.INTERVAL_DROPPED: _interval_dropped,
 }
 
-TRANSITIONS: dict[Phase, Handlers] = {
-    Phase.STARTED: {**_WITHOUT_QUORUM, Event.WARM_UP_BEGAN: _warm_up_began},
-    Phase.WARMING_UP: {**_ANY_PHASE, Event.VOTED: _warm_up_ended},
-    Phase.REQUESTED: {**_ANY_PHASE, Event.STATE_CHECKED: _state_checked, Event.TRY_REFUSED: _try_refused},
-    Phase.REDUCING: _ANY_PHASE,
-    Phase.TRAINING: _WITHOUT_QUORUM,
+TRANSITIONS: dict[SyncPhase, Handlers] = {
+    SyncPhase.STARTED: {**_WITHOUT_QUORUM, SyncEvent.WARM_UP_BEGAN: _warm_up_began},
+    SyncPhase.WARMING_UP: {**_ANY_PHASE, SyncEvent.VOTED: _warm_up_ended},
+    SyncPhase.REQUESTED: {**_ANY_PHASE, SyncEvent.STATE_CHECKED: _state_checked, SyncEvent.TRY_REFUSED: _try_refused},
+    SyncPhase.REDUCING: _ANY_PHASE,
+    SyncPhase.TRAINING: _WITHOUT_QUORUM,
 }

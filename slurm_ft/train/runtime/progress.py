@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.notices import forward_warnings
 from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate
 
@@ -131,9 +131,9 @@ class Channel:
 
 
 _channel: Channel | None = None
-step_completed: Event[Callable[[], None]] = Event()
+step_completed: Publisher[Callable[[], None]] = Publisher()
 """Follows each new training step that the program reports, and each commit."""
-step_reported: Event[Callable[[int], None]] = Event()
+step_reported: Publisher[Callable[[int], None]] = Publisher()
 """Follows each call of `report` with a step, in the training thread."""
 _phase = ""
 latest: dict[str, Any] = {}

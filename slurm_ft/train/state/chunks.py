@@ -21,7 +21,7 @@ HUGE_PAGE = 2 << 20
 MADV_HUGEPAGE = 14  # from <linux/mman.h>; some builds of Python lack it
 
 
-class Region(NamedTuple):
+class TensorMemory(NamedTuple):
     """The memory of a tensor. `kind` is `cpu`, `cuda` or `rocm`."""
 
     address: int
@@ -54,12 +54,12 @@ def request_huge_pages(tensor: torch.Tensor) -> None:
         ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), MADV_HUGEPAGE)
 
 
-def _region(tensor: torch.Tensor) -> Region:
+def _region(tensor: torch.Tensor) -> TensorMemory:
     kind = ("rocm" if torch.version.hip else "cuda") if on_gpu(tensor) else "cpu"
-    return Region(tensor.data_ptr(), tensor.nbytes, kind, tensor.device.index or 0)
+    return TensorMemory(tensor.data_ptr(), tensor.nbytes, kind, tensor.device.index or 0)
 
 
-class _Stage:
+class _Staging:
     """One thread's staging buffer and copy streams."""
 
     def __init__(self, size: int, devices: list[torch.device]) -> None:
@@ -122,10 +122,10 @@ class ChunkedTensors:
             self._stage.copy([(on_device, on_host) for on_host, on_device in staged])
 
     @property
-    def _stage(self) -> _Stage:
+    def _stage(self) -> _Staging:
         if not hasattr(self._thread_local, "stage"):
-            self._thread_local.stage = _Stage(min(self.chunk_bytes, self.bytes), self._devices)
-        stage: _Stage = self._thread_local.stage
+            self._thread_local.stage = _Staging(min(self.chunk_bytes, self.bytes), self._devices)
+        stage: _Staging = self._thread_local.stage
         return stage
 
     def _parts(self, chunk: int) -> tuple[list[memoryview], list[tuple[torch.Tensor, torch.Tensor]]]:

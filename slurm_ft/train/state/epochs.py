@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.notices import warn
 from slurm_ft.train.state import data_position
 from slurm_ft.train.state.data_position import DataPosition
@@ -34,7 +34,7 @@ class Stage(enum.Enum):
     """The loader is exhausted."""
 
 
-class Batches:
+class WatchedBatches:
     """An iterator that notices a `break` from a `for` loop over it, also if a progress bar keeps it alive."""
 
     def __init__(self, batches: Generator[Any, None, None], on_break: Callable[[], None]) -> None:
@@ -57,7 +57,7 @@ class Batches:
 
 class Epochs:
     def __init__(self, position: DataPosition) -> None:
-        self.on_break: Event[Callable[[], None]] = Event()
+        self.on_break: Publisher[Callable[[], None]] = Publisher()
         """Follows a `break` or a `return` from the loop over an epoch."""
         self._position = position
         self._stage = Stage.BEFORE
@@ -95,7 +95,7 @@ class Epochs:
         if self._stage is Stage.WITHIN:
             warn("short_epoch", SHORT_EPOCH)
         self._stage = Stage.WITHIN
-        return Batches(self._start(loader, skip), self.on_break.emit)
+        return WatchedBatches(self._start(loader, skip), self.on_break.emit)
 
     def _start(self, loader: Iterable[Any], skip: int) -> Generator[Any, None, None]:
         position = self._position

@@ -5,7 +5,7 @@ class InvalidState(ValueError):
     """A stored state is corrupt, inconsistent or otherwise unusable."""
 
 
-class Unavailable(InvalidState):
+class StateUnavailable(InvalidState):
     """A part of a stored state cannot be found now. It may be intact, in a keeper that does not answer."""
 
 

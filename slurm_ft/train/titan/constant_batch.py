@@ -25,7 +25,7 @@ from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep, Totals
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.sync import SyncManager
 
 
@@ -33,7 +33,7 @@ class ConstantBatchStep(PerStep):
     """A replica's weight in the average is its number of unmasked tokens, in units of a full micro-batch."""
 
     def __init__(
-        self, trainer: Replica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
+        self, trainer: TitanReplica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
     ) -> None:
         super().__init__(trainer, manager, local, invalidate)
         self._data = cast(MicroBatchLoader, trainer.dataloader)
@@ -49,7 +49,7 @@ class ConstantBatchStep(PerStep):
         data = self._data
         workers = self._workers()
         usual = [
-            batch_division.Member(batch_division.Ability.ABLE, frozenset(data.usual_share(replica)))
+            batch_division.RollCallAnswer(batch_division.Ability.ABLE, frozenset(data.usual_share(replica)))
             for replica in workers
         ]
         shares = dict(zip(workers, batch_division.assign(usual, data.micro_batches) or (), strict=True))
@@ -104,13 +104,13 @@ class ConstantBatchStep(PerStep):
         """Returns this replica's share once the missing micro-batches are divided, or None if the step has failed."""
         count = self._data.micro_batches
         is_suspect = self._nonfinite_step == self._trainer.step
-        own = batch_division.Member(
+        own = batch_division.RollCallAnswer(
             batch_division.Ability.LAST_RESORT if is_suspect else batch_division.Ability.ABLE, frozenset(self._held)
         )
         rows = gather_rows(self._manager, own.row(count), self._trainer.device)
         if self._failed():
             return None
-        shares = batch_division.assign([batch_division.Member.from_row(row) for row in rows], count)
+        shares = batch_division.assign([batch_division.RollCallAnswer.from_row(row) for row in rows], count)
         return shares[int(self._manager.last_quorum.replica_rank)] if shares else None
 
     def _conclude(self, totals: Totals) -> None:

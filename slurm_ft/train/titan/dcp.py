@@ -26,7 +26,7 @@ from slurm_ft.train.recovery import stamp
 from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan import initial_load
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.save_reader import is_save
 from slurm_ft.train.titan.verification import parameter_names
 from slurm_ft.util.debug_log import debug
@@ -60,8 +60,8 @@ class Checkpointer(CheckpointManagerBase):
     """The path of the last checkpoint that was loaded, and its stamp as JSON if it has one."""
 
     @property
-    def _trainer(self) -> Replica:
-        trainer: Replica = self.states["train_state"]
+    def _trainer(self) -> TitanReplica:
+        trainer: TitanReplica = self.states["train_state"]
         return trainer
 
     def newest_step(self, before: float = math.inf) -> int:

@@ -22,7 +22,7 @@ import torch
 from slurm_ft.errors import UsageError
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.config_pickle import ConfigPickle
-from slurm_ft.train.titan.save_reader import RankFile, Save, is_save, unreadable
+from slurm_ft.train.titan.save_reader import OpenedSave, RankFile, is_save, unreadable
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
     return Description(assets, model, config.checkpoint.export_dtype)
 
 
-def stored(folder: Path, save: Save | None = None) -> Description | None:
+def stored(folder: Path, save: OpenedSave | None = None) -> Description | None:
     """Returns the description in a checkpoint, which `save` may have open already. Raises UsageError."""
     with contextlib.ExitStack() as stack:
         if save or is_save(folder):

@@ -34,7 +34,7 @@ from slurm_ft.train.state.shards import State, module_buffers
 from slurm_ft.train.titan import cli, description
 from slurm_ft.train.titan.config import build
 from slurm_ft.train.titan.description import Description
-from slurm_ft.train.titan.save_reader import Save, is_save, unreadable
+from slurm_ft.train.titan.save_reader import OpenedSave, is_save, unreadable
 from slurm_ft.util import durable, private
 
 logger = logging.getLogger(__name__)
@@ -76,10 +76,10 @@ def export(checkpoint: Path, output: Path, dtype: str | None = None) -> None:
             raise RunFailed(f"cannot write {output}: {failure}", "choose a writable folder with enough space") from None
 
 
-def _open(folder: Path, stack: contextlib.ExitStack) -> Save | None:
+def _open(folder: Path, stack: contextlib.ExitStack) -> OpenedSave | None:
     """Returns None for the format of torch.distributed.checkpoint."""
     if is_save(folder):
-        return Save(folder, stack)
+        return OpenedSave(folder, stack)
     if any(folder.glob("*.safetensors")):
         raise UsageError(f"{folder} is already in the Hugging Face format", "pass it to `from_pretrained`")
     if not (folder / ".metadata").exists():
@@ -119,7 +119,7 @@ def _describe_command(checkpoint: Path) -> Description:
         logging.disable(logging.NOTSET)
 
 
-def _converted(described: Description, checkpoint: Path, save: Save | None) -> Iterator[State]:
+def _converted(described: Description, checkpoint: Path, save: OpenedSave | None) -> Iterator[State]:
     """Yields the tensors of each layer, in the names and the layout of transformers."""
     model, adapter = described.build()
     # A save has tied weights under their first name only.

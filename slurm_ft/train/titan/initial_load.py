@@ -14,15 +14,15 @@ from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.titan import saves
-from slurm_ft.train.titan.replica import Replica
-from slurm_ft.train.titan.save_reader import OUTER_MOMENTUM, Save
+from slurm_ft.train.titan.replica import TitanReplica
+from slurm_ft.train.titan.save_reader import OUTER_MOMENTUM, OpenedSave
 from slurm_ft.train.titan.verification import parameter_names
 
 
-def load(trainer: Replica, folder: Path, parts: Collection[str]) -> str:
+def load(trainer: TitanReplica, folder: Path, parts: Collection[str]) -> str:
     """Loads the weights, and those of torchtitan's other states that `parts` names. Returns the stamp to verify."""
     with contextlib.ExitStack() as stack:
-        save = Save(folder, stack)
+        save = OpenedSave(folder, stack)
         first = save.files[0]
         for name, tensor in trainer.state.named_weights().items():
             save.fill(tensor, name)
@@ -40,7 +40,7 @@ def load(trainer: Replica, folder: Path, parts: Collection[str]) -> str:
     return dataclasses.replace(saved, tensors={}).to_json() if saved else ""
 
 
-def _load_optimizers(trainer: Replica, save: Save) -> None:
+def _load_optimizers(trainer: TitanReplica, save: OpenedSave) -> None:
     names = parameter_names(trainer)
     for optimizer in trainer.state.optimizers:
         for parameter, entry in optimizer.state.items():
@@ -55,7 +55,7 @@ def _load_optimizers(trainer: Replica, save: Save) -> None:
                 save.fill(entry["momentum_buffer"], names[parameter], OUTER_MOMENTUM)
 
 
-def _load_position(trainer: Replica, save: Save) -> None:
+def _load_position(trainer: TitanReplica, save: OpenedSave) -> None:
     for rank, file in enumerate(save.files):
         if file.state.get("data_parallel", (rank, len(save.files))) == trainer.data_parallel:
             saves.restore_position(trainer, file.state["user"])

@@ -10,7 +10,7 @@ from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state.training_state import in_flight
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.util.debug_log import debug
 
 
@@ -23,7 +23,7 @@ class KeptState:
     written to the weights, the state is inconsistent until the step ends.
     """
 
-    def __init__(self, trainer: Replica) -> None:
+    def __init__(self, trainer: TitanReplica) -> None:
         self._trainer = trainer
         self.pending = False
         """Whether the current training step is done except for its sync step."""
@@ -90,7 +90,7 @@ class KeptState:
 class _TrainerPart:
     """A trainer's step counters and data position."""
 
-    def __init__(self, trainer: Replica) -> None:
+    def __init__(self, trainer: TitanReplica) -> None:
         self._trainer = trainer
 
     def state_dict(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite,
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import local, local_shard, parameters_of
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 
 MAX_GRADIENT_NORM = 1e19
 """A larger gradient counts as non-finite. Clipping squares it in float32, which overflows from 1.8e19, and torchtitan
@@ -29,7 +29,7 @@ class LocalStep:
         streak: The consecutive training steps with a non-finite gradient.
     """
 
-    def __init__(self, trainer: Replica, train_step: Callable[[Iterator[Any]], None]) -> None:
+    def __init__(self, trainer: TitanReplica, train_step: Callable[[Iterator[Any]], None]) -> None:
         self._trainer = trainer
         self._split = SplitStep(trainer, train_step)
         self._model = torch.nn.ModuleList(trainer.model_parts)

@@ -28,7 +28,7 @@ from slurm_ft.train.titan.sync import SyncManager
 
 if TYPE_CHECKING:  # the simulation runs this step without torchtitan
     from slurm_ft.train.titan.local_step import LocalStep
-    from slurm_ft.train.titan.replica import Replica
+    from slurm_ft.train.titan.replica import TitanReplica
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class PerStep:
     """Each replica trains its own batches. One with a non-finite gradient is left out of the average."""
 
     def __init__(
-        self, trainer: Replica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
+        self, trainer: TitanReplica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
     ) -> None:
         """`invalidate` keeps the next attempt from resuming from the live state."""
         self._invalidate = invalidate

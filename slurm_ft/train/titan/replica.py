@@ -89,7 +89,7 @@ def _stored_name(loader: Any) -> str:
     return f"{component_class(loader).__name__}({upstream.dataset_name(loader)})"
 
 
-class Replica(upstream.Trainer):  # type: ignore[misc]
+class TitanReplica(upstream.Trainer):  # type: ignore[misc]
     """The model, the data and the step counters of this rank. Only the training thread changes them.
 
     Attributes:

@@ -1,7 +1,8 @@
 """How `titan` replicas agree on a requested checkpoint: at which training step, and which replica writes it.
 
 A request reaches the replicas at different times and training steps, and a restarting replica not at all. So each
-replica adds a `Proposal` to the sync step, and all of them derive the same `Agreement` from the committed proposals.
+replica adds a `SaveProposal` to the sync step, and all of them derive the same `Agreement` from the committed
+proposals.
 
 A replica whose next sync step is far away synchronizes early, once for each DiLoCo fragment. All replicas then continue
 from the lowest training step at which one of them did so. Faster replicas keep their work and their data position.
@@ -26,7 +27,7 @@ class EarlySync(NamedTuple):
     remaining: int
 
 
-class Proposal(NamedTuple):
+class SaveProposal(NamedTuple):
     """One replica's unanswered checkpoint request. `joining` means that it has not trained this interval."""
 
     request: str
@@ -39,9 +40,9 @@ class Proposal(NamedTuple):
         return json.dumps(self).encode()
 
     @staticmethod
-    def decode(line: bytes) -> Proposal:
+    def decode(line: bytes) -> SaveProposal:
         request, joining, early, failed_writes = json.loads(line)
-        return Proposal(request, joining, early and EarlySync(*early), failed_writes)
+        return SaveProposal(request, joining, early and EarlySync(*early), failed_writes)
 
 
 class Agreement(NamedTuple):
@@ -55,7 +56,7 @@ class Agreement(NamedTuple):
     early: EarlySync | None = None
 
 
-def agree(proposals: Mapping[int, Proposal]) -> Agreement:
+def agree(proposals: Mapping[int, SaveProposal]) -> Agreement:
     """Combines the proposals of a quorum, by replica."""
     order = sorted(proposals, key=lambda r: (proposals[r].joining, proposals[r].failed_writes, r))
     asked = [replica for replica in order if proposals[replica].request]

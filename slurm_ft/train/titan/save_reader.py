@@ -83,7 +83,7 @@ class _Shard(NamedTuple):
     tensor: torch.Tensor
 
 
-class Save:
+class OpenedSave:
     """A complete save, which `stack` closes. With DiLoCo, its weights are those that the replicas have agreed on.
 
     The constructor and the methods raise UsageError.

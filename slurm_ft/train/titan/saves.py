@@ -28,7 +28,7 @@ from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.write_progress import WatchedFile, watched
 from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.verification import parameter_names
 from slurm_ft.util import private
 from slurm_ft.util.coherence import refreshed
@@ -39,7 +39,7 @@ FRAGMENT = "StreamingDiLoCoFragment_{}"
 """torchft's key for the state of a fragment."""
 
 
-def capture(trainer: Replica) -> State:
+def capture(trainer: TitanReplica) -> State:
     """Returns this rank's state. The tensors are the live shards."""
     if torch.accelerator.is_available():
         torch.accelerator.synchronize()  # torchft copies DiLoCo's shared weights to the host without blocking
@@ -51,7 +51,7 @@ def capture(trainer: Replica) -> State:
     return {"user": user, "torchft": counters}
 
 
-def layout(trainer: Replica) -> State:
+def layout(trainer: TitanReplica) -> State:
     """Returns where this rank's state belongs in the whole model, for a reader with another parallelism."""
     weights = trainer.state.named_weights()
     names = parameter_names(trainer)
@@ -76,7 +76,7 @@ def stage(state: State) -> State:
     return staged
 
 
-def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -> bool:
+def restore(trainer: TitanReplica, state: State, folder: Path, excluded: list[str]) -> bool:
     """Loads a state that `capture` returned. Raises UsageError if it belongs to another model.
 
     Returns whether DiLoCo's fragments were restored too. They start anew after a change of the mode or their number.
@@ -111,7 +111,7 @@ def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -
     return all(restored)
 
 
-def restore_position(trainer: Replica, user: State) -> None:
+def restore_position(trainer: TitanReplica, user: State) -> None:
     if "data" in user:
         trainer.dataloader.load_state_dict(user["data"])
     else:

@@ -23,10 +23,10 @@ from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.replicas.local_sgd import retry_failed_syncs
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.titan.fragments import split
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 
 
-def connect(trainer: Replica) -> Any:
+def connect(trainer: TitanReplica) -> Any:
     """Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
     tolerance = trainer.config.fault_tolerance
     parts = trainer.model_parts

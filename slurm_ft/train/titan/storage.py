@@ -48,7 +48,7 @@ from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan import description, saves, verification
 from slurm_ft.train.titan.dcp import INITIAL_HINT, Checkpointer
 from slurm_ft.train.titan.finish_marker import is_finished, mark_finished
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.util import private
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import write_atomic
@@ -76,10 +76,10 @@ class WriteError(OSError):
     """Is raised in all ranks of the replica."""
 
 
-class Storage:
+class TitanStorage:
     """The checkpoints of one rank. All ranks of a replica call each method together."""
 
-    def __init__(self, trainer: Replica) -> None:
+    def __init__(self, trainer: TitanReplica) -> None:
         object_collectives.sign_all()  # torchtitan also saves from threads of its own
         self._trainer = trainer
         self._config = trainer.config.checkpoint

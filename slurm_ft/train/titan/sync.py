@@ -20,14 +20,14 @@ from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import ReplicaLoader
-from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
+from slurm_ft.train.titan.save_agreement import Agreement, SaveProposal, agree
 
 
 class Contribution(NamedTuple):
     """What a rank tells the same rank of the other replicas in a sync step."""
 
     outlook: Outlook
-    proposal: Proposal
+    proposal: SaveProposal
     position: bytes
 
     def encode(self) -> bytes:
@@ -36,7 +36,7 @@ class Contribution(NamedTuple):
     @staticmethod
     def decode(message: bytes) -> Contribution:
         outlook, proposal, position = message.split(b"\n", 2)
-        return Contribution(Outlook(*json.loads(outlook)), Proposal.decode(proposal), position)
+        return Contribution(Outlook(*json.loads(outlook)), SaveProposal.decode(proposal), position)
 
 
 class SyncManager(ft.Manager):

@@ -37,10 +37,10 @@ from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep
-from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, Replica
-from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
+from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, TitanReplica
+from slurm_ft.train.titan.save_agreement import EarlySync, SaveProposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
-from slurm_ft.train.titan.storage import Storage
+from slurm_ft.train.titan.storage import TitanStorage
 from slurm_ft.train.titan.sync import Contribution, SyncManager
 from slurm_ft.util.debug_log import debug
 
@@ -51,7 +51,7 @@ SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
 
 
-class Start(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
+class StartMode(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
     """How a replica starts."""
 
     TOGETHER = "together"
@@ -70,7 +70,7 @@ def _call_profiler(method: Callable[..., object], *arguments: Any) -> None:
         logger.warning("a profile was not written: %s", error)
 
 
-class Trainer(Replica):
+class Trainer(TitanReplica):
     """torchtitan's trainer with a fault-tolerant training loop.
 
     A failed sync step is retried with the remaining replicas (local_sgd.py). If that fails too, the interval is
@@ -104,7 +104,7 @@ class Trainer(Replica):
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
             self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
-        self._storage = Storage(self)
+        self._storage = TitanStorage(self)
         wrap_metrics_log(self.metrics_processor, self._log_metrics)
 
     def _step_function(self) -> Callable[[Any], None]:
@@ -137,35 +137,35 @@ class Trainer(Replica):
 
     # -- start
 
-    def _start_mode(self) -> Start:
+    def _start_mode(self) -> StartMode:
         if self.manager is None:
-            return Start.TOGETHER
+            return StartMode.TOGETHER
         peer_step = self.manager.peer_step()
         start, self._peer_sync_step = self.group.broadcast(lambda: self._probe_peers(peer_step))
         return start
 
-    def _probe_peers(self, peer_step: int | None) -> tuple[Start, int]:
+    def _probe_peers(self, peer_step: int | None) -> tuple[StartMode, int]:
         """Waits until it is clear how this replica starts. Also returns the peers' sync step, if it is late."""
         began = time.monotonic()
         while True:
             if is_finished(self.info, self.config.training.steps):
-                return Start.OVER, 0
+                return StartMode.OVER, 0
             if peer_step is not None:
-                return Start.LATE, peer_step
+                return StartMode.LATE, peer_step
             elapsed = time.monotonic() - began
             status = lighthouse.fetch_status(lighthouse.configured_url())
             if status is None:
-                return Start.TOGETHER, 0
+                return StartMode.TOGETHER, 0
             own = f"replica_{self.info.replica}:"
             peers = {name for name in status.training if not name.startswith(own)} if donors.may_exist() else set()
             # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
             alive = peers & status.seen_within(elapsed)
             if alive:
-                return Start.LATE, max(status.members[name] for name in alive)
+                return StartMode.LATE, max(status.members[name] for name in alive)
             all_arrived = len(status.replicas) >= self.info.replicas
             timed_out = elapsed > self.config.fault_tolerance.gather_s
             if not peers and (all_arrived or timed_out):
-                return Start.TOGETHER, 0
+                return StartMode.TOGETHER, 0
             time.sleep(POLL_SECONDS)
 
     def _peers_are_ahead(self) -> bool:
@@ -216,7 +216,7 @@ class Trainer(Replica):
     def train(self) -> None:
         """Trains until the last step is committed, or until another replica has finished the run."""
         start = self._start_mode()
-        if start == Start.OVER:
+        if start == StartMode.OVER:
             logger.info("another replica has finished the run; nothing is left to do")
             return
         with contextlib.ExitStack() as stack:
@@ -234,7 +234,7 @@ class Trainer(Replica):
             profiler = self.config.profiler.build(global_step=self.step, base_folder=folder, leaf_folder=leaf)
             _call_profiler(profiler.__enter__)
             stack.push(lambda *exception: _call_profiler(profiler.__exit__, *exception))
-            if start == Start.LATE:
+            if start == StartMode.LATE:
                 self._join_at_next_sync()
             finished = self._loop(start, profiler)
         if finished:
@@ -242,14 +242,14 @@ class Trainer(Replica):
         self._storage.wait()
         self.group.barrier()  # rank 0 serves the replica's store, and must not leave first
 
-    def _restore(self, start: Start) -> Start:
+    def _restore(self, start: StartMode) -> StartMode:
         """Loads the kept state or a checkpoint, unless a peer will heal this replica. Returns how it then starts."""
         recovery = self._storage.recovery()
         if self._kept_state.restore(recovery.step):
-            continues_interval = start == Start.LATE and not self._peers_are_ahead()
-            return Start.TOGETHER if continues_interval else start
+            continues_interval = start == StartMode.LATE and not self._peers_are_ahead()
+            return StartMode.TOGETHER if continues_interval else start
         # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
-        if start == Start.TOGETHER or recovery.step <= 0:
+        if start == StartMode.TOGETHER or recovery.step <= 0:
             self._load(recovery)
         else:
             debug("the checkpoint is not loaded, because a peer is training and will heal this replica")
@@ -280,10 +280,10 @@ class Trainer(Replica):
     def should_continue_training(self) -> bool:
         return bool(super().should_continue_training()) and not self._data_ended
 
-    def _loop(self, start: Start, profiler: Any) -> bool:
+    def _loop(self, start: StartMode, profiler: Any) -> bool:
         """Runs the training loop. Returns whether this replica holds the final model."""
         batches = self.batch_generator(self.dataloader)
-        self._late = start == Start.LATE
+        self._late = start == StartMode.LATE
         while self.should_continue_training():
             self.step += 1
             self.gc_handler.run(self.step)
@@ -413,7 +413,7 @@ class Trainer(Replica):
         joining = self._late or self._was_healed
         of_ranks = self.group.gather((self._storage.requested, self._storage.failed_writes))
         requests, failed_writes = zip(*of_ranks, strict=True)
-        proposal = Proposal(requests[0], joining, self._early, max(failed_writes))
+        proposal = SaveProposal(requests[0], joining, self._early, max(failed_writes))
         position = self.dataloader.position()  # before outlook() reads ahead
         return Contribution(self.outlook(), proposal, position)
 

@@ -11,7 +11,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.stamp import named_tensors
 from slurm_ft.train.titan.own_data.loader import FileLoader
-from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.text_loader import TextLoader, read_tokens
 
 HYPERPARAMETERS = ("initial_lr", "betas", "eps", "weight_decay")
@@ -20,13 +20,13 @@ SHARED = "model.shared."
 OUTER = "optimizer.outer."
 
 
-def parameter_names(trainer: Replica) -> dict[torch.Tensor, str]:
+def parameter_names(trainer: TitanReplica) -> dict[torch.Tensor, str]:
     """Returns names that depend neither on activation checkpointing nor on the pipeline's stages."""
     parameters = (item for part in trainer.model_parts for item in part.named_parameters())
     return {parameter: upstream.canonical_fqn(name) for name, parameter in parameters}
 
 
-def tensors(trainer: Replica, with_shared: bool) -> dict[str, torch.Tensor]:
+def tensors(trainer: TitanReplica, with_shared: bool) -> dict[str, torch.Tensor]:
     """Returns the weights, the state of the inner and outer optimizers, and optionally DiLoCo's shared weights."""
     parts = fragments(trainer.sync)
     optimizers = {"inner": trainer.state.optimizers, "outer": [part.outer_optimizer for part in parts]}
@@ -37,7 +37,7 @@ def tensors(trainer: Replica, with_shared: bool) -> dict[str, torch.Tensor]:
     return result
 
 
-def conditions(trainer: Replica) -> dict[str, str]:
+def conditions(trainer: TitanReplica) -> dict[str, str]:
     """Returns the data and the settings of the config. Call it before a state is loaded, which has its own."""
     config = trainer.config
     values = {

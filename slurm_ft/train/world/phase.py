@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import progress
 
@@ -12,7 +12,7 @@ is_training = False
 """True from the first update of a training until its end."""
 has_started = False
 """True once the first training of this process has started or resumed."""
-first_update: Event[Callable[[], None]] = Event()
+first_update: Publisher[Callable[[], None]] = Publisher()
 """Precedes the first update of each training."""
 
 

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from slurm_ft.agent.slow_start import Sample, has_worked, sample
+from slurm_ft.agent.slow_start import ProcessSample, has_worked, sample
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress
@@ -32,14 +32,14 @@ AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 0, 1000, False)
     ],
 )
 def test_what_counts_as_work(change, works):
-    before = Sample(0.0, {1: AT_REST, 2: AT_REST}, {})
-    assert has_worked(before, Sample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)}, {})) == works
+    before = ProcessSample(0.0, {1: AT_REST, 2: AT_REST}, {})
+    assert has_worked(before, ProcessSample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)}, {})) == works
 
 
 @pytest.mark.parametrize(("written", "works"), [(30_000, False), (30_001, True)])
 def test_heartbeats_are_no_work(written, works):
-    after = Sample(30.0, {1: AT_REST._replace(bytes_written=written)}, {})
-    assert has_worked(Sample(0.0, {1: AT_REST}, {}), after, idle_write_rate=1000) == works
+    after = ProcessSample(30.0, {1: AT_REST._replace(bytes_written=written)}, {})
+    assert has_worked(ProcessSample(0.0, {1: AT_REST}, {}), after, idle_write_rate=1000) == works
 
 
 WAITING = {"in_collective": True, "python_seconds": 4.0, "tcp_bytes": 0}
@@ -62,14 +62,14 @@ BUSY = AT_REST._replace(cpu_seconds=35.0)
     ],
 )
 def test_what_counts_as_work_in_a_collective(change, answer, works):
-    before = Sample(0.0, {1: AT_REST}, {1: WAITING})
-    assert has_worked(before, Sample(30.0, {1: BUSY._replace(**change)}, {1: WAITING | answer})) == works
+    before = ProcessSample(0.0, {1: AT_REST}, {1: WAITING})
+    assert has_worked(before, ProcessSample(30.0, {1: BUSY._replace(**change)}, {1: WAITING | answer})) == works
 
 
 def test_an_answer_holds_only_once_and_for_its_own_process():
-    before = Sample(0.0, {1: AT_REST, 2: AT_REST}, {1: WAITING})
-    assert has_worked(before, Sample(30.0, {1: BUSY, 2: AT_REST}, before.answers))
-    assert has_worked(before, Sample(30.0, {1: BUSY, 2: BUSY}, {1: dict(WAITING)}))
+    before = ProcessSample(0.0, {1: AT_REST, 2: AT_REST}, {1: WAITING})
+    assert has_worked(before, ProcessSample(30.0, {1: BUSY, 2: AT_REST}, before.answers))
+    assert has_worked(before, ProcessSample(30.0, {1: BUSY, 2: BUSY}, {1: dict(WAITING)}))
 
 
 def test_the_work_of_a_grandchild_counts():
@@ -133,5 +133,5 @@ def test_a_first_attempt_may_wait_unless_the_user_has_set_the_timeout():
 
 @pytest.mark.parametrize(("pages", "works"), [(32, False), (2000, True)])
 def test_a_batch_of_pages_is_no_work_in_a_rank_that_sends_heartbeats(pages, works):
-    after = Sample(1.0, {1: AT_REST._replace(resident_pages=AT_REST.resident_pages + pages)}, {})
-    assert has_worked(Sample(0.0, {1: AT_REST}, {}), after, idle_write_rate=10_000) == works
+    after = ProcessSample(1.0, {1: AT_REST._replace(resident_pages=AT_REST.resident_pages + pages)}, {})
+    assert has_worked(ProcessSample(0.0, {1: AT_REST}, {}), after, idle_write_rate=10_000) == works

@@ -13,7 +13,7 @@ from slurm_ft.cli.app import cli
 from slurm_ft.cli.nodes import read_records
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.node_records.record import DAY, Cause, Failure
+from slurm_ft.node_records.record import DAY, Cause, NodeFailure
 from slurm_ft.plan import rates, simulate
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_settings
@@ -33,7 +33,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setenv(env.NODE_RECORDS, str(tmp_path))
     plant(tmp_path, ALICE, record(failed="b", run=1))
     plant(tmp_path, BOB, record(failed="b", run=2, cause=Cause.NODE_LOST))
-    plant(tmp_path, BOB, record(run=3)._replace(failures=(Failure("", Cause.PROGRAM, 9, YESTERDAY, 0),)))
+    plant(tmp_path, BOB, record(run=3)._replace(failures=(NodeFailure("", Cause.PROGRAM, 9, YESTERDAY, 0),)))
     plant(tmp_path, BOB, record(failed="c", run=4, start=YESTERDAY - 20 * DAY))
     plant(tmp_path, MALLORY, record(), "\x1b[2J")
 
@@ -82,7 +82,7 @@ class TestSite:
 
     def test_plan_takes_the_rates_without_the_programs_own_errors(self):
         found = rates.from_records(read_records("30d", None, "runs").summary, "the site")
-        assert found.of == {simulate.Cause.GPU: 2 / (12 * HOUR), simulate.Cause.HOST: 1 / (12 * HOUR)}
+        assert found.of == {simulate.SimulatedCause.GPU: 2 / (12 * HOUR), simulate.SimulatedCause.HOST: 1 / (12 * HOUR)}
         shape = ("--hosts=2", "--step=4s", "--state=1GB", "--time=1h", "--spares=0", "--sync-steps=1")
         assert "3 failures in 12 node hours" in invoke("plan", "--records=30d", *shape).stdout
 

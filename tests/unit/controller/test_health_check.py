@@ -14,7 +14,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
-from slurm_ft.launch.base import Allocation, Launcher
+from slurm_ft.launch.base import JobAllocation, Launcher
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host, failure_reason
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import SrunLauncher
@@ -139,7 +139,7 @@ def test_interval_of_zero_disables_spare_checks(tmp_path: Path) -> None:
     assert watch.seen == []
 
 
-ALLOCATION = Allocation("7", 56, 8, ("--gpu-bind=none",))
+ALLOCATION = JobAllocation("7", 56, 8, ("--gpu-bind=none",))
 
 
 def test_spare_check_is_a_time_limited_job_step_with_gpus() -> None:
@@ -148,7 +148,7 @@ def test_spare_check_is_a_time_limited_job_step_with_gpus() -> None:
     assert argv[0] == "srun" and argv[-3:] == ["/bin/sh", "-c", "slurm-ft check"]
     assert {"--jobid=7", "--nodelist=node5", "--nodes=1", "--gres=gpu:8", "--overlap", "--time=1"} <= set(argv)
     assert environ["SLURM_EXIT_ERROR"] == "97"
-    assert Allocation("7", 4).gpus == ()
+    assert JobAllocation("7", 4).gpus == ()
 
 
 def test_site_srun_options_come_last(tmp_path: Path) -> None:

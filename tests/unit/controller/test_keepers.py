@@ -14,7 +14,7 @@ from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
-from slurm_ft.controller.checkpoints.held_states import Situation, survey
+from slurm_ft.controller.checkpoints.held_states import RunSituation, survey
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core.events import Event, Kind
@@ -22,7 +22,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
 from slurm_ft.keeper.remote import Holdings
-from slurm_ft.launch.base import KeeperRequest
+from slurm_ft.launch.base import KeeperStepRequest
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import Allocation
 from slurm_ft.launch.slurm.srun_command import keeper_argv
@@ -38,7 +38,7 @@ PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e"
 
 
 def test_keeper_job_step_survives_a_node_failure() -> None:
-    request = KeeperRequest(RunPaths("/runs/a run"), ("n1", "n2", "n4"), 1, 900.0)
+    request = KeeperStepRequest(RunPaths("/runs/a run"), ("n1", "n2", "n4"), 1, 900.0)
     argv = keeper_argv(request, Allocation("4711", cpus_per_host=72, gpus_per_host=8))
     assert {"--job-name=sft-keeper-1", "--nodelist=n[1-2,4]", "--ntasks=3", "--mem=0", "--overlap"} <= set(argv)
     assert {"--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--gres=none", "--cpus-per-task=72"} <= set(argv)
@@ -62,7 +62,7 @@ def test_piece_in_storage_completes_a_state_in_memory(tmp_path: Path, is_in_stor
         (tmp_path / manifest.name).mkdir()
         (tmp_path / last_piece).touch()
 
-    found = survey(keepers, Situation(["node0", "node1"], running={}, training=(), saved_at_stop={}))
+    found = survey(keepers, RunSituation(["node0", "node1"], running={}, training=(), saved_at_stop={}))
 
     assert found.unstored == ([manifest] if is_in_storage else [])
 

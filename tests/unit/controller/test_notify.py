@@ -22,7 +22,7 @@ from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState, State
 from slurm_ft.core.transitions import fold
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
@@ -188,7 +188,7 @@ def test_summary_is_written_unless_the_user_set_a_comment(
 
     async def scenario() -> None:
         nonlocal state
-        comment = JobComment(Allocation("7", 1, task="7_1"), SlurmClient(slurm))
+        comment = JobComment(JobAllocation("7", 1, task="7_1"), SlurmClient(slurm))
         work = asyncio.ensure_future(comment.run(lambda: state, lambda: summary(state, training)))
         await until(lambda: comment.ends)
         known = slurm.updates

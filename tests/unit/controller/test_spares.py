@@ -10,7 +10,7 @@ from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import LostHost
 from slurm_ft.core.transitions import fold
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 
 
 def test_probes_back_off_exponentially() -> None:
@@ -62,6 +62,6 @@ def test_reachable_node_with_repeated_failures_stays_lost() -> None:
 
 
 def test_probe_names_the_job_and_node_and_has_a_time_limit() -> None:
-    argv = probe_argv(Allocation("7", 4), "node3")
+    argv = probe_argv(JobAllocation("7", 4), "node3")
     assert argv[0] == "srun" and {"--jobid=7", "--nodelist=node3", "--time=1", "--overlap"} < set(argv)
     assert probe_argv(None, "node3")[-2] == "-c"

@@ -16,7 +16,7 @@ from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import goodput, metrics, status
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.monitors import utilization
 from tests.histories import History
@@ -143,7 +143,7 @@ def test_rank_reports_optimizer_steps_that_are_faster_than_its_reports(monkeypat
     monkeypatch.setattr(utilization, "time", clock)
     monkeypatch.setattr(utilization, "meter", None)
     monkeypatch.setattr(utilization, "Meter", lambda report: SimpleNamespace(on_optimizer_step=int))
-    monkeypatch.setattr(observer, "before_update", Event())
+    monkeypatch.setattr(observer, "before_update", Publisher())
     utilization.watch(lambda kind, count: counts.append(count))
     for step in range(1, 8):
         observer.before_update.emit(None, step)

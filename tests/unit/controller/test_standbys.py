@@ -14,7 +14,7 @@ from slurm_ft.controller.services import standbys
 from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
-from slurm_ft.launch.base import Ended, Request
+from slurm_ft.launch.base import Ended, Launchable
 from slurm_ft.run_folder.paths import RunPaths
 from tests.waiting import until
 
@@ -22,7 +22,7 @@ from tests.waiting import until
 class Step:
     pid = 7
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Launchable) -> None:
         self.request = request
         self.over = asyncio.Event()
 
@@ -51,7 +51,7 @@ class World:
     def is_usable(self, standby) -> bool:
         return True
 
-    def launch(self, request: Request) -> Step:
+    def launch(self, request: Launchable) -> Step:
         self.launched.append(Step(request))
         return self.launched[-1]
 
@@ -110,7 +110,7 @@ def test_ready_standby_becomes_the_job_step(tmp_path: Path) -> None:
 
 def test_next_job_step_does_not_reuse_the_standby_name(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
-        adopted = list[Request]()
+        adopted = list[Launchable]()
         world.adopt = lambda request, pid: adopted.append(request) or Step(request)  # type: ignore[attr-defined]
         replica = Replica(0, ("d",), step=2, step_name="sft-spare-d-123456")
         job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None, None)  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, hang_timeout, hanging, startup_limit, stuck_at_start
 from slurm_ft.core.progress import RunProgress
-from slurm_ft.core.saves import Save
+from slurm_ft.core.saves import PendingSave
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 
@@ -202,7 +202,7 @@ def test_one_of_the_stalled_holders_is_spared_until_its_peer_has_healed():
 def test_a_stalled_replica_blocks_a_stop_only_until_its_checkpoint_is_being_written(being_written, hung):
     detector = HangDetector(hang_after=300.0, min_replicas=1, save_within=60.0)
     write = Event(1.0, Kind.CHECKPOINT_STARTED, 0, {"id": being_written, "attempt": 0})
-    save = Save("of-the-stop", due=60.0, why="stop", attempts={0: 0, 1: 0})
+    save = PendingSave("of-the-stop", due=60.0, why="stop", attempts={0: 0, 1: 0})
     state = run(State.TRAINING, State.TRAINING)
     state = replace(state, uses_torchft=True, stop="requested", save=save, writes=Writes(open=(write,)))
     detector._step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.0, 0.1, 0.2)}

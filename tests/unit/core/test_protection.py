@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train.runtime.monitors.protection import Protection
 
-TRAINER = Description(jit=True, resumes=True, own_checkpoints=True, own_interval="500 steps")
+TRAINER = StateDescription(jit=True, resumes=True, own_checkpoints=True, own_interval="500 steps")
 NO_SAVES = replace(TRAINER, own_checkpoints=False, own_interval="")
 SHARDED = replace(TRAINER, jit=False, snapshots=True, snapshot_steps=32)
-TORCHFT = Description(peers=True)
+TORCHFT = StateDescription(peers=True)
 DILOCO = replace(TORCHFT, local_steps=True)
 ONE_RANK = Setup(takes_requests=True)
 TWO_NODES = Setup(nodes=2, ranks=16, copies=2, spares=1, takes_requests=True)
@@ -38,7 +38,7 @@ SNAPSHOT = "since_snapshot"
         (NO_SAVES, replace(TWO_NODES, save_every="30m"), ["nothing", "nothing", CHECKPOINT], ""),
         (SHARDED, TWO_NODES, [SNAPSHOT, SNAPSHOT, CHECKPOINT], "no other rank has a copy"),
         (SHARDED, replace(TWO_NODES, copies=1), [SNAPSHOT, CHECKPOINT, CHECKPOINT], "--copies 2"),
-        (Description(live=True), Setup(copies=2), ["nothing", "unknown", "unknown"], "--keeper snapshot"),
+        (StateDescription(live=True), Setup(copies=2), ["nothing", "unknown", "unknown"], "--keeper snapshot"),
         (TORCHFT, REPLICAS, ["nothing", "nothing", "unknown"], "on_save"),
         (TORCHFT, replace(REPLICAS, min_replicas=3), ["nothing", "nothing", "unknown"], "--spares 1"),
         (replace(TORCHFT, min_replicas=3), REPLICAS, ["nothing", "nothing", "unknown"], "--spares 1"),
@@ -46,8 +46,8 @@ SNAPSHOT = "since_snapshot"
         (TORCHFT, Setup(), ["unknown"] * 3, "--replicas 2"),
         (DILOCO, REPLICAS, ["since_sync", "since_sync", "unknown"], "--keeper live"),
         (replace(DILOCO, live=True), REPLICAS, ["nothing", "since_sync", "unknown"], "sync more often"),
-        (Description(resumes=True), Setup(), [CHECKPOINT] * 3, "slurm_ft.train.keep"),
-        (Description(), replace(TWO_NODES, takes_requests=False, save_every="5"), ["unknown"] * 3, "on_save"),
+        (StateDescription(resumes=True), Setup(), [CHECKPOINT] * 3, "slurm_ft.train.keep"),
+        (StateDescription(), replace(TWO_NODES, takes_requests=False, save_every="5"), ["unknown"] * 3, "on_save"),
     ],
 )
 def test_costs_and_advice(description, setup, costs, advice):
@@ -93,18 +93,18 @@ def test_weakest_rank_counts():
 
 
 def test_one_rank_may_write_the_checkpoints_of_all():
-    assert assess([Description(), Description(resumes=True)], replace(TWO_NODES, save_every="5")).protected
+    assert assess([StateDescription(), StateDescription(resumes=True)], replace(TWO_NODES, save_every="5")).protected
 
 
 @pytest.mark.parametrize(
     ("description", "models"),
     [
-        (Description(world=8), 3),
-        (Description(world=24), 1),
+        (StateDescription(world=8), 3),
+        (StateDescription(world=24), 1),
         (replace(TORCHFT, world=8), 1),
         (TORCHFT, None),
-        (Description(world=4), None),
-        (Description(world=0), None),
+        (StateDescription(world=4), None),
+        (StateDescription(world=0), None),
     ],
 )
 def test_number_of_models(description, models):
@@ -122,19 +122,19 @@ def test_number_of_models(description, models):
     ],
 )
 def test_one_model_is_stated_only_if_it_was_seen(worlds, setup, text):
-    descriptions = [Description(world=world, jit=world == 1) for world in worlds]
+    descriptions = [StateDescription(world=world, jit=world == 1) for world in worlds]
     assert assess(descriptions, setup).lines()[0].startswith(f"protection: {text}")
 
 
 def test_description_reads_what_ranks_send():
-    assert set(vars(Description())) == {*Protection._fields, "world", "settled"}
-    assert Description.from_json(Protection()._asdict()) == Description()
-    assert Description.from_json({"jit": "yes", "live": True, "later": 1}) == Description(live=True)
+    assert set(vars(StateDescription())) == {*Protection._fields, "world", "settled"}
+    assert StateDescription.from_json(Protection()._asdict()) == StateDescription()
+    assert StateDescription.from_json({"jit": "yes", "live": True, "later": 1}) == StateDescription(live=True)
 
 
 @pytest.mark.parametrize("pattern", ["", "last.pt"])
 def test_submitit_is_not_advised_to_use_presets(pattern):
-    advice = " ".join(assess([Description(pattern=pattern)], Setup(is_submitit=True)).advice)
+    advice = " ".join(assess([StateDescription(pattern=pattern)], Setup(is_submitit=True)).advice)
     assert "load its latest checkpoint" in advice
     assert "--checkpoints" not in advice and "presets" not in advice
 

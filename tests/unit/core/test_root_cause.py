@@ -6,7 +6,7 @@ import pytest
 
 from slurm_ft.core import known_errors
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hang_suspects import Position, locate
+from slurm_ft.core.hang_suspects import RankPosition, locate
 from slurm_ft.core.state import State
 from slurm_ft.observe import report, story, training
 from slurm_ft.observe.ledger import Ledger
@@ -164,7 +164,7 @@ READS = "item", False
 )
 def test_hang_names_the_ranks_that_differ(places, steps, suspects, what):
     positions = [
-        Position(n, step, *place, f"n{n // 2}") for n, (place, step) in enumerate(zip(places, steps, strict=True))
+        RankPosition(n, step, *place, f"n{n // 2}") for n, (place, step) in enumerate(zip(places, steps, strict=True))
     ]
     assert locate(positions) == (suspects, what)
 

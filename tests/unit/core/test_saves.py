@@ -9,21 +9,23 @@ import pytest
 from slurm_ft.core import saves
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.saves import Outcome, Save
+from slurm_ft.core.saves import PendingSave, SaveResult
 
 
-def request(replicas: int = 2, hosts: int = 1) -> Save:
+def request(replicas: int = 2, hosts: int = 1) -> PendingSave:
     attempts = {str(replica): 1 for replica in range(replicas)}
     data = {"id": "s", "within": 60.0, "why": "", "attempts": attempts, "hosts": dict.fromkeys(attempts, hosts)}
     return saves.requested(Event(100.0, Kind.SAVE_REQUESTED, None, data))
 
 
-def asked(save: Save, replica: int, able: list[int], signalled: tuple[int, ...] = (), **more: Any) -> Save:
+def asked(
+    save: PendingSave, replica: int, able: list[int], signalled: tuple[int, ...] = (), **more: Any
+) -> PendingSave:
     data = {"id": "s", "attempt": 1, "index": 0, "able": able, "signalled": list(signalled), **more}
     return saves.observe(save, Event(100.0, Kind.SAVE_ASKED, replica, data))
 
 
-def answered(save: Save, replica: int, rank: int = 0, step: int = 7, **more: Any) -> Save:
+def answered(save: PendingSave, replica: int, rank: int = 0, step: int = 7, **more: Any) -> PendingSave:
     data = {"id": "s", "attempt": 1, "rank": rank, "step": step, **more}
     return saves.observe(save, Event(100.0, Kind.SAVED, replica, data))
 
@@ -53,7 +55,7 @@ def test_ranks_that_got_a_signal_are_waited_for_only_when_the_run_stops() -> Non
     save = asked(asked(request(), 0, [], (0,)), 1, [], (0,))
     assert not saves.waits_for(save, RUNNING, 101.0, False)
     assert saves.waits_for(save, RUNNING, 101.0, True) == {(0, 0), (1, 0)}
-    assert saves.outcome(save, False) == Outcome(
+    assert saves.outcome(save, False) == SaveResult(
         False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
     )
 
@@ -66,14 +68,16 @@ def test_rank_may_respond_before_its_agent() -> None:
 def test_a_torchft_run_is_saved_when_one_whole_replica_has_written() -> None:
     save = asked(asked(request(), 0, [0]), 1, [0])
     save = answered(answered(save, 0, step=20, path="/ckpt/step-20"), 1, step=19, wrote=False)
-    assert saves.outcome(save, True) == Outcome(True, "written by replica 0", 20, "/ckpt/step-20")
+    assert saves.outcome(save, True) == SaveResult(True, "written by replica 0", 20, "/ckpt/step-20")
 
 
 def test_independent_replicas_are_saved_when_all_have_written() -> None:
     save = answered(asked(asked(request(), 0, [0]), 1, [0]), 0, step=20)
-    assert saves.outcome(save, False) == Outcome(False, "replica 1 exited or timed out before finishing the checkpoint")
+    assert saves.outcome(save, False) == SaveResult(
+        False, "replica 1 exited or timed out before finishing the checkpoint"
+    )
     complete = saves.outcome(answered(save, 1, step=18, path="/b"), False)
-    assert complete == Outcome(True, "written by replicas 0, 1", 18, "/b", {0: (20, ""), 1: (18, "/b")})
+    assert complete == SaveResult(True, "written by replicas 0, 1", 18, "/b", {0: (20, ""), 1: (18, "/b")})
     assert complete.data["parts"] == {"0": [20, ""], "1": [18, "/b"]}
 
 
@@ -81,7 +85,9 @@ def test_restarting_independent_replica_makes_the_checkpoint_incomplete() -> Non
     data = {"id": "s", "within": 60.0, "attempts": {"0": 1}, "hosts": {"0": 1}, "replicas": [0, 2]}
     save = saves.requested(Event(100.0, Kind.SAVE_REQUESTED, None, data))
     save = answered(asked(save, 0, [0]), 0, path="/a")
-    assert saves.outcome(save, False) == Outcome(False, "replica 2 was not running when the checkpoint was requested")
+    assert saves.outcome(save, False) == SaveResult(
+        False, "replica 2 was not running when the checkpoint was requested"
+    )
     assert saves.outcome(save, True).complete  # replicas of a torchft run are equal
 
 
@@ -97,7 +103,7 @@ def test_all_ranks_must_save_the_same_step(second: dict[str, Any] | None) -> Non
 
 
 def test_request_fails_if_no_rank_handles_it() -> None:
-    assert saves.outcome(asked(request(1), 0, []), False) == Outcome(False, "no rank handles checkpoint requests")
+    assert saves.outcome(asked(request(1), 0, []), False) == SaveResult(False, "no rank handles checkpoint requests")
 
 
 def test_index_lists_complete_checkpoints_in_order() -> None:

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.health.heals.report import HealReport, Timing
-from slurm_ft.health.heals.step import Step
+from slurm_ft.health.heals.step import HealJobStep
 from slurm_ft.health.heals.timing import Timer, time_heals
 from tests.unit.health.test_check_command import CLEAN
 
@@ -37,7 +37,7 @@ for line in sys.stdin:
 
 
 def simulate(rate: float, fault: str = "", timeout: float = 60.0) -> HealReport:
-    step = Step([sys.executable, "-c", TWO_RANKS_PER_NODE, str(rate), fault], os.environ, 2)
+    step = HealJobStep([sys.executable, "-c", TWO_RANKS_PER_NODE, str(rate), fault], os.environ, 2)
     return asyncio.run(Timer(step, timeout).time_all("fabric"))
 
 

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
-from slurm_ft.core.memory import Workload
+from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.health.node import NodeRequirements, workload_faults
 from slurm_ft.node import gpus
 from tests.unit.health.helpers import write_files
@@ -23,7 +23,7 @@ def test_70b_with_diloco_does_not_fit_on_one_node():
 
 def test_snapshots_must_fit_in_the_jobs_memory(tmp_path):
     write_files(tmp_path, **{"proc/meminfo": "MemAvailable: 2000000000 kB\n"})
-    workload = Workload(8e9, keeper="snapshot", copies=2)
+    workload = MemoryWorkload(8e9, keeper="snapshot", copies=2)
     assert workload_faults(NodeRequirements(root=tmp_path), workload) == []
     job = {"SLURM_MEM_PER_GPU": "61440", "SLURM_GPUS_ON_NODE": "8"}
     (fault,) = workload_faults(NodeRequirements(root=tmp_path, environ=job), workload)

@@ -14,7 +14,7 @@ import pytest
 
 from slurm_ft.controller.checkpoints import held_states, last_write
 from slurm_ft.controller.checkpoints import write_behind as background_writes
-from slurm_ft.controller.checkpoints.held_states import Situation
+from slurm_ft.controller.checkpoints.held_states import RunSituation
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.core.events import Kind
@@ -77,7 +77,7 @@ class Cluster:
         return manifest
 
     def survey(self, running=None, training=(), saved=None):
-        return held_states.survey(self.remote, Situation(NAMES, running or {}, training, saved or {}))
+        return held_states.survey(self.remote, RunSituation(NAMES, running or {}, training, saved or {}))
 
     def store(self, manifest, holdings=None, is_last_chance=False):
         holdings = holdings or self.remote.survey(NAMES)

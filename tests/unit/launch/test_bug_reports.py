@@ -25,7 +25,7 @@ from slurm_ft.launch.slurm.srun_command import step_argv, step_environment
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
-from slurm_ft.slurm.states import Phase, parse_state
+from slurm_ft.slurm.states import JobPhase, parse_state
 from slurm_ft.slurm.units import NoTime, read_time
 from tests.world import World
 
@@ -64,7 +64,7 @@ def test_rw_01_state_with_a_suffix(text: str, name: str, uid: int | None) -> Non
 
 def test_rw_01_unknown_state_is_not_running() -> None:
     parsed = parse_state("BRAND_NEW")
-    assert parsed.state.phase is Phase.UNKNOWN and not parsed.state.running and "BRAND_NEW" in parsed.description
+    assert parsed.state.phase is JobPhase.UNKNOWN and not parsed.state.running and "BRAND_NEW" in parsed.description
 
 
 def test_rw_04_first_error_is_the_root_cause() -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.launch.kubernetes import termination
-from slurm_ft.launch.kubernetes.api import Busy, Refused
+from slurm_ft.launch.kubernetes.api import Busy, RequestRefused
 from slurm_ft.launch.kubernetes.manifests import CANCELLED, HEAD, MAY_EXIT, RUN, STEP
 
 JOB = {"metadata": {}}
@@ -23,7 +23,7 @@ JOB = {"metadata": {}}
         (60, "", None, False),
         (60, "", {"metadata": {"deletionTimestamp": "now"}}, False),
         (60, "", JOB | {"status": {"conditions": [{"type": "Failed", "status": "True"}]}}, False),
-        (60, "", Refused(403, "forbidden", ""), False),
+        (60, "", RequestRefused(403, "forbidden", ""), False),
     ],
 )
 def test_deleted_pod_waits(monkeypatch, grace, label, job, waits):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.launch.base import Allocation, Ended, StepRequest
+from slurm_ft.launch.base import Ended, JobAllocation, StepRequest
 from slurm_ft.launch.detached import detach_srun
 from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.slurm import srun
@@ -210,7 +210,7 @@ def test_detach_keeps_the_watchdog_from_cancelling_the_step(tmp_path: Path, meth
 
 
 def test_head_step_gets_all_cpus_and_no_gpus() -> None:
-    argv = head_argv("node2", 3, Allocation("12", 8, 4), ["python", "-m", "head"])
+    argv = head_argv("node2", 3, JobAllocation("12", 8, 4), ["python", "-m", "head"])
     options = {"--jobid=12", "--job-name=sft-head-3", "--nodelist=node2", "--nodes=1", "--ntasks=1", "--overlap",
                "--exact", "--mem=0", "--cpus-per-task=8", "--gres=none", "--input=none"}  # fmt: skip
     assert argv[0] == "srun" and options <= set(argv)

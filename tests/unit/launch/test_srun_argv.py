@@ -8,7 +8,7 @@ import pytest
 
 from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch.base import KeeperRequest, StepRequest
+from slurm_ft.launch.base import KeeperStepRequest, StepRequest
 from slurm_ft.launch.process import describe_exit
 from slurm_ft.launch.slurm.srun import Allocation, SrunLauncher
 from slurm_ft.launch.slurm.srun_command import allocation_from, head_argv, keeper_argv, step_argv, step_environment
@@ -107,7 +107,7 @@ def test_srun_inherits_the_cluster_but_no_options() -> None:
 
 def test_only_job_steps_that_may_use_the_fabric_get_a_vni() -> None:
     allocation = replace(ALLOCATION, options=("--network", "single_node_vni", "--gpu-bind=none"))
-    keepers = KeeperRequest(REQUEST.paths, ("a", "b"), 1, 1.0)
+    keepers = KeeperStepRequest(REQUEST.paths, ("a", "b"), 1, 1.0)
     for argv in (keeper_argv(keepers, allocation), head_argv("a", 2, allocation, []), probe_argv(allocation, "a")):
         assert [arg for arg in argv if "vni" in arg] == ["--network=no_vni"]
         assert "--gpu-bind=none" in argv

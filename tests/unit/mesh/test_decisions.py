@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.mesh.decisions import Action, Decision, Loss, RestartRecord, decide, decide_from_handler
+from slurm_ft.mesh.decisions import Action, Decision, MeshLoss, RestartRecord, decide, decide_from_handler
 
 POLICY = Policy(in_place=Budget(2, 100.0), step=Budget(1, 1000.0), backoff=1.0, backoff_max=8.0)
-PROCESS = Loss(0, 3)
-HOST = Loss(0)
-SILENT = Loss(0, None, silent=True)
+PROCESS = MeshLoss(0, 3)
+HOST = MeshLoss(0)
+SILENT = MeshLoss(0, None, silent=True)
 
 
-def escalate(loss: Loss, policy: Policy, spares: int, seconds: float = 1.0) -> list[Action]:
+def escalate(loss: MeshLoss, policy: Policy, spares: int, seconds: float = 1.0) -> list[Action]:
     """Returns the actions taken for a failure that repeats every `seconds` until it is propagated."""
     restarts: list[RestartRecord] = []
     actions: list[Action] = []
@@ -43,7 +43,7 @@ def test_recovery_escalates_through_all_levels() -> None:
 
 def test_restarts_on_an_unreachable_host_are_free_until_the_outage_timeout():
     restarts = [decide(0.0, SILENT, [], POLICY, 0).record(0.0, SILENT)]
-    refused = Loss(0, launch=True)
+    refused = MeshLoss(0, launch=True)
     for now in range(100, 900, 100):
         restarts.append(decide(now, refused, restarts, POLICY, 0).record(now, refused))
     assert {restart.action for restart in restarts} == {Action.RESTART_HOST}
@@ -55,9 +55,9 @@ def test_restarts_on_an_unreachable_host_are_free_until_the_outage_timeout():
 def test_budgets_are_per_process_and_per_node() -> None:
     used = [RestartRecord(0.0, Action.RESTART, 0, 3)] * 2 + [RestartRecord(0.0, Action.RESTART_HOST, 1)]
     assert decide(1.0, PROCESS, used, POLICY, 0).action is Action.RESTART_HOST
-    assert decide(1.0, Loss(0, 4), used, POLICY, 0).action is Action.RESTART
+    assert decide(1.0, MeshLoss(0, 4), used, POLICY, 0).action is Action.RESTART
     assert decide(1.0, HOST, used, POLICY, 0).action is Action.RESTART_HOST
-    assert decide(1.0, Loss(1), used, POLICY, 0).action is Action.PROPAGATE
+    assert decide(1.0, MeshLoss(1), used, POLICY, 0).action is Action.PROPAGATE
 
 
 def test_budget_is_restored_after_its_window() -> None:
@@ -91,7 +91,7 @@ def test_truthy_handler_result_means_handled(answer: object) -> None:
 def test_handler_action_ignores_budgets_but_needs_a_spare() -> None:
     used = [RestartRecord(0.0, Action.RESTART, 0, 3)] * 5
 
-    def action(answer: Action, loss: Loss, spares: int) -> Action | None:
+    def action(answer: Action, loss: MeshLoss, spares: int) -> Action | None:
         decision = decide_from_handler(answer, 1.0, loss, used, POLICY, spares)
         return decision.action if decision is not None else None
 
@@ -106,7 +106,9 @@ def test_handler_action_ignores_budgets_but_needs_a_spare() -> None:
     st.integers(0, 5), st.integers(0, 5), st.integers(0, 4), st.sampled_from([PROCESS, HOST, SILENT]),
     st.floats(0.0, 20.0),
 )  # fmt: skip
-def test_escalation_ends_within_the_budgets(in_place: int, step: int, spares: int, loss: Loss, seconds: float) -> None:
+def test_escalation_ends_within_the_budgets(
+    in_place: int, step: int, spares: int, loss: MeshLoss, seconds: float
+) -> None:
     policy = Policy(in_place=Budget(in_place, 1e6), step=Budget(step, 1e6), outage_timeout=0.0)
     actions = escalate(loss, policy, spares, seconds)
     hosts = 2 if spares and not loss.silent else 1
@@ -117,6 +119,6 @@ def test_escalation_ends_within_the_budgets(in_place: int, step: int, spares: in
 
 
 def test_node_that_slurm_has_removed_is_never_tried_again() -> None:
-    removed = Loss(0, launch=True, removed=True)
+    removed = MeshLoss(0, launch=True, removed=True)
     assert escalate(removed, POLICY, spares=1) == [Action.REPLACE, Action.PROPAGATE]
     assert decide_from_handler(Action.RESTART, 0.0, removed, [], POLICY, 0) is None

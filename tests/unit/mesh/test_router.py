@@ -13,11 +13,11 @@ import pytest
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.launch.node_assignment import assign
-from slurm_ft.mesh.actors.supervisor import Supervisor
+from slurm_ft.mesh.actors.supervisor import ActorSupervisor
 from slurm_ft.mesh.calls.call import Call, to_value_mesh
 from slurm_ft.mesh.calls.router import ActorRecord, CallRouter
 from slurm_ft.mesh.calls.state import TERMINAL_STATES, MeshProcess, MeshState, ProcessState
-from slurm_ft.mesh.decisions import Action, Loss
+from slurm_ft.mesh.decisions import Action, MeshLoss
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.run_folder.paths import RunPaths
@@ -225,10 +225,10 @@ def test_failure_is_updated_before_the_process_state() -> None:
 
     async def scenario() -> None:
         launcher: Any = None
-        supervisor = Supervisor(world.mesh_state, world.router, Mock(), "m", launcher, None, lambda failure: None)
+        supervisor = ActorSupervisor(world.mesh_state, world.router, Mock(), "m", launcher, None, lambda failure: None)
         world.up(1)
         world.lose(1)
-        supervisor._give_up(Loss(0, 1), Action.PROPAGATE)
+        supervisor._give_up(MeshLoss(0, 1), Action.PROPAGATE)
         supervisor._revive([process])
         supervisor.on_up(world.mesh_state.slots[0], {"local": 1, "incarnation": 0, "pid": 7})
         await asyncio.gather(*supervisor._steps.tasks.running)

@@ -10,12 +10,12 @@ import pytest
 pytest.importorskip("trustme")
 
 from slurm_ft import Allocation, Policy
-from slurm_ft.core.saves import Save
+from slurm_ft.core.saves import PendingSave
 from slurm_ft.core.state import RunState
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.future import Future
 from slurm_ft.monarch import run
-from slurm_ft.monarch.checkpoints import Checkpoints
+from slurm_ft.monarch.checkpoints import ProgramCheckpoints
 from slurm_ft.monarch.slots import Slot
 
 
@@ -32,7 +32,7 @@ class Job:
         own_run = SimpleNamespace(spec=spec, paths=SimpleNamespace(root=folder))
         self.runtime = SimpleNamespace(run=own_run, tether=tether, run_state=RunState())
         self.slots = [self.slot(number) for number in range(3)]
-        self.checkpoints = Checkpoints(self, self.save, every, 0)
+        self.checkpoints = ProgramCheckpoints(self, self.save, every, 0)
 
     def slot(self, number):
         def call(function, checkpoint, *result):
@@ -58,7 +58,7 @@ class Job:
         return f"/step-{step}"
 
     def request(self, *replicas):
-        self.runtime.run_state = RunState(save=Save("a", 0.0, "", dict.fromkeys(replicas, 1)))
+        self.runtime.run_state = RunState(save=PendingSave("a", 0.0, "", dict.fromkeys(replicas, 1)))
 
     def train(self, *steps, loss=None):
         for step in steps:
@@ -106,7 +106,7 @@ def test_a_failed_checkpoint_is_reported_and_raises_only_in_save():
 
 def test_a_future_is_no_checkpoint():
     job = Job()
-    checkpoints = Checkpoints(job, lambda step: Future(None, None), "1", 0)
+    checkpoints = ProgramCheckpoints(job, lambda step: Future(None, None), "1", 0)
     checkpoints.at_step(1, None)
     assert "has returned a future" in job.calls[-1][-1]
     assert checkpoints.newest is None

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.node_records import store
-from slurm_ft.node_records.record import DAY, Cause, Failure, Record
+from slurm_ft.node_records.record import DAY, Cause, NodeFailure, Record
 
 YESTERDAY = (int(time.time()) // DAY - 1) * DAY
 HOUR = 3600
@@ -18,7 +18,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create 
 def record(nodes="a,b,c", failed="", hours=1.0, start=YESTERDAY, run=1, cause=Cause.GPU_ERROR) -> Record:
     """A job on 8-GPU nodes, in which each of the nodes `failed` cost one node half an hour."""
     seconds = round(hours * HOUR)
-    failures = tuple(Failure(node, cause, 1, start, HOUR // 2) for node in failed.split())
+    failures = tuple(NodeFailure(node, cause, 1, start, HOUR // 2) for node in failed.split())
     return Record(f"{run:016x}", str(run), start, start + seconds, 8, {tuple(nodes.split(",")): seconds}, failures)
 
 

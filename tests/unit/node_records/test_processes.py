@@ -9,7 +9,7 @@ import pytest
 
 from slurm_ft.controller.services import node_records
 from slurm_ft.core.spec import HostSpec
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.node_records import marks, store, writer
 from slurm_ft.node_records.record import DAY, parse
 from tests.histories import T0, History, write_run
@@ -58,7 +58,7 @@ def supervise(paths, directory, is_done, meanwhile=lambda service: None):
     """Runs the service until `is_done(notes)`, then ends it. Returns the writer's exit code and the notes."""
     notes = []
     host = HostSpec(node_records=str(directory))
-    service = node_records.NodeRecords(paths, host, SESSION, Allocation("1", 1, 8), notes.append)
+    service = node_records.NodeRecords(paths, host, SESSION, JobAllocation("1", 1, 8), notes.append)
 
     async def main():
         task = asyncio.create_task(service.run())
@@ -122,4 +122,4 @@ def test_marks_expire(tmp_path, monkeypatch):
 
 def test_reader_stops_when_its_time_is_up(tmp_path):
     plant(tmp_path, os.geteuid(), record())
-    assert list(store.Reader(tmp_path, 0, YESTERDAY + DAY).read(seconds=0)) == []
+    assert list(store.RecordReader(tmp_path, 0, YESTERDAY + DAY).read(seconds=0)) == []

@@ -16,7 +16,7 @@ GOOD = record(failed="b")
 
 
 def read(directory, since=0.0):
-    reader = store.Reader(directory, since, time.time())
+    reader = store.RecordReader(directory, since, time.time())
     return list(reader.read()), dict(reader.ignored)
 
 

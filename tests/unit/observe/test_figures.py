@@ -13,15 +13,15 @@ from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.render import figures
-from slurm_ft.observe.render.figure_data import MAX_POINTS, Run, losses, participants, recovery, thin
+from slurm_ft.observe.render.figure_data import MAX_POINTS, PlottedRun, losses, participants, recovery, thin
 from tests.histories import History, failed_run, healed_run, write_run
 
 MAGIC = {"png": b"\x89PNG", "svg": b"<?xml", "pdf": b"%PDF"}
 DAY = 86_400.0
 
 
-def run_of(events: list[Event]) -> Run:
-    run = Run()
+def run_of(events: list[Event]) -> PlottedRun:
+    run = PlottedRun()
     run.ledger.take(run.follow(events))
     return run
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.core.timeout_settings import SETTINGS, Feature
+from slurm_ft.core.timeout_settings import SETTINGS, RunFeature
 from slurm_ft.observe import policy
 from slurm_ft.observe.ledger import Ledger
 from tests.histories import History, healed_run
@@ -16,7 +16,7 @@ def names(lines):
 
 
 def test_each_timeout_is_shown_once_under_its_option_name():
-    shown = names(policy.lines(Policy(), Ledger(), set(Feature)))
+    shown = names(policy.lines(Policy(), Ledger(), set(RunFeature)))
     assert sorted(shown) == sorted(["min_replicas", "in_place", "step", *SETTINGS])
 
 

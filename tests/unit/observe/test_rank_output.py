@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from slurm_ft.observe.logs import LogTarget
-from slurm_ft.observe.rank_output import BAR_INTERVAL, MAX_LINE_BYTES, Position, RankOutput, end_of_output
+from slurm_ft.observe.rank_output import BAR_INTERVAL, MAX_LINE_BYTES, OutputPosition, RankOutput, end_of_output
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import open_log
 
@@ -37,7 +37,7 @@ def test_all_attempts_are_read_once_also_by_a_successor(paths):
 
 def test_progress_bars_get_a_line_now_and_then(paths):
     now = 0.0
-    output = RankOutput(paths, FIRST, Position(), now=lambda: now)
+    output = RankOutput(paths, FIRST, OutputPosition(), now=lambda: now)
     write(paths, b"\r 1%\r 2%")
     assert list(output.poll()) == [b" 2%\n"]
     write(paths, b"\r 3%\r   \r{'loss': 1}\n\r 4%")
@@ -51,4 +51,4 @@ def test_progress_bars_get_a_line_now_and_then(paths):
 def test_huge_line_is_cut(paths):
     write(paths, b"x" * 1_000_000 + b"\nnext\n")
     note = f" [{1_000_000 - MAX_LINE_BYTES} more bytes: see `slurm-ft logs`]\n".encode()
-    assert list(RankOutput(paths, FIRST, Position()).poll()) == [b"x" * MAX_LINE_BYTES + note, b"next\n"]
+    assert list(RankOutput(paths, FIRST, OutputPosition()).poll()) == [b"x" * MAX_LINE_BYTES + note, b"next\n"]

@@ -16,13 +16,15 @@ from slurm_ft.cli import cli
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.plan import advice, rates, simulate
-from slurm_ft.plan.simulate import Cause, Outcome, Setting, Simulation, simulate_run
+from slurm_ft.plan.simulate import Outcome, Setting, SimulatedCause, Simulation, simulate_run
 from tests.histories import T0, failed_run, long_run, write_run
 
 DAY = 86_400.0
 BENCH = Setting(replicas=8, nodes=1, spares=0, min_replicas=1, seconds=80.0, rates={}, step=0.2, sync_steps=20)
 """The runs of docs/performance.md, Goodput."""
-LARGE = Setting(100, 2, 40, 90, 7 * DAY, {Cause.HOST: 2e-7, Cause.PROCESS: 2e-6}, step=4.0, sync_steps=20)
+LARGE = Setting(
+    100, 2, 40, 90, 7 * DAY, {SimulatedCause.HOST: 2e-7, SimulatedCause.PROCESS: 2e-6}, step=4.0, sync_steps=20
+)
 OPTIONS = ["--hosts", "64", "--state", "80GB", "--step", "4s", "--time", "10h"]
 
 
@@ -46,8 +48,10 @@ def inputs(**changes: object) -> advice.PlanInputs:
 # --- the simulation --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("cause", "spares", "measured"), [(Cause.PROCESS, 0, 0.973), (Cause.HOST, 9, 0.889)])
-def test_prediction_is_within_ten_percent_of_measured_runs(cause: Cause, spares: int, measured: float) -> None:
+@pytest.mark.parametrize(
+    ("cause", "spares", "measured"), [(SimulatedCause.PROCESS, 0, 0.973), (SimulatedCause.HOST, 9, 0.889)]
+)
+def test_prediction_is_within_ten_percent_of_measured_runs(cause: SimulatedCause, spares: int, measured: float) -> None:
     """A fault every 15 s in eight replicas, as measured by `scripts/bench/recovery --goodput`."""
     result = goodput(replace(BENCH, spares=spares, rates={cause: 1 / 15 / 8}), 200)
     assert result == pytest.approx(measured, rel=0.1)
@@ -60,7 +64,7 @@ def test_without_failures_only_saves_cost_time() -> None:
 
 
 def test_lost_node_uses_a_spare_or_loses_its_replica() -> None:
-    lossy = replace(LARGE, rates={Cause.HOST: 1e-7})
+    lossy = replace(LARGE, rates={SimulatedCause.HOST: 1e-7})
     with_spares = outcomes(lossy, 5)
     lost = outcomes(replace(lossy, spares=0), 5)
     assert all(outcome.missing == 0 and outcome.spares < lossy.spares for outcome in with_spares)
@@ -68,19 +72,19 @@ def test_lost_node_uses_a_spare_or_loses_its_replica() -> None:
 
 
 def test_scripted_node_losses_are_permanent() -> None:
-    result = Simulation(replace(BENCH, rates={Cause.HOST: 1.0}), 0, [20.0, 48.0]).run()
+    result = Simulation(replace(BENCH, rates={SimulatedCause.HOST: 1.0}), 0, [20.0, 48.0]).run()
     assert (result.failures, result.missing) == (2, 2)
     assert result.goodput == pytest.approx(1 - (60 + 32) / (8 * 80), abs=0.01)
 
 
 def test_faulty_gpu_is_replaced() -> None:
-    (result,) = outcomes(replace(BENCH, spares=4, seconds=4 * DAY, rates={Cause.GPU: 1 / DAY / 8}), 1)
+    (result,) = outcomes(replace(BENCH, spares=4, seconds=4 * DAY, rates={SimulatedCause.GPU: 1 / DAY / 8}), 1)
     assert result.missing == 0 and result.spares < 4
 
 
-@pytest.mark.parametrize("cause", [Cause.HOST, Cause.GPU])
+@pytest.mark.parametrize("cause", [SimulatedCause.HOST, SimulatedCause.GPU])
 @pytest.mark.parametrize("replicas", [1, 8])
-def test_run_without_spares_pays_a_requeue_for_each_lost_node(cause: Cause, replicas: int) -> None:
+def test_run_without_spares_pays_a_requeue_for_each_lost_node(cause: SimulatedCause, replicas: int) -> None:
     setting = replace(BENCH, replicas=replicas, min_replicas=replicas, spares=0, seconds=20 * DAY, save_every=1.0)
     result = simulate_run(replace(setting, rates={cause: 1 / DAY / setting.hosts}), 0)
     assert result.ended is None and result.requeues == result.failures > 5
@@ -101,7 +105,9 @@ def test_a_run_with_too_few_replicas_ends_and_the_rest_of_its_time_is_lost() -> 
 
 
 def test_modeled_subset_matches_a_full_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
-    lossy = replace(LARGE, spares=0, min_replicas=50, seconds=DAY, rates={Cause.HOST: 7e-7, Cause.PROCESS: 3e-7})
+    lossy = replace(
+        LARGE, spares=0, min_replicas=50, seconds=DAY, rates={SimulatedCause.HOST: 7e-7, SimulatedCause.PROCESS: 3e-7}
+    )
     few = goodput(lossy, 12)
     monkeypatch.setattr(simulate, "SIMULATED", LARGE.replicas)
     assert 1 - few == pytest.approx(1 - goodput(lossy, 12), rel=0.3)
@@ -122,7 +128,7 @@ def test_the_plan_uses_each_host_and_submit_takes_its_options() -> None:
 
 
 def test_plan_uses_the_given_budgets() -> None:
-    frequent = inputs(hosts=8, seconds=3600.0, rates=rates.Rates({Cause.PROCESS: 1 / 200}, ""), sync_steps=1)
+    frequent = inputs(hosts=8, seconds=3600.0, rates=rates.Rates({SimulatedCause.PROCESS: 1 / 200}, ""), sync_steps=1)
     generous = Policy(in_place=Budget(1000, 600.0))
     default = advice.plan(frequent)
     result = advice.plan(replace(frequent, policy=generous))
@@ -136,7 +142,7 @@ def test_replicas_of_several_hosts_get_spares_and_single_hosts_none() -> None:
 
 
 def test_checkpoint_interval_follows_young_daly() -> None:
-    ends = rates.Rates({Cause.RUN: 1e-8}, "")
+    ends = rates.Rates({SimulatedCause.RUN: 1e-8}, "")
     often, rare = (advice.plan(inputs(hosts=hosts, rates=ends)).setting.save_every for hosts in (400, 100))
     assert rare == pytest.approx(2 * often) == pytest.approx(math.sqrt(2 * 40 * 1e6))
 
@@ -178,7 +184,7 @@ def test_the_rates_are_those_of_the_table_unless_a_time_between_failures_is_give
     assert known.with_mtbf(2000.0).total == pytest.approx(1 / 2000)
     own = tmp_path / "own.toml"
     own.write_text("host_days = 10\n[failures]\nhang = 5\n")
-    assert rates.read_table(own).of == {Cause.HANG: pytest.approx(0.5 / DAY)}
+    assert rates.read_table(own).of == {SimulatedCause.HANG: pytest.approx(0.5 / DAY)}
 
 
 @pytest.mark.parametrize(
@@ -193,7 +199,7 @@ def test_invalid_table_is_rejected(text: str, tmp_path: Path) -> None:
 
 def test_rates_and_times_are_measured_from_a_run(tmp_path: Path) -> None:
     stats = rates.from_run(write_run(tmp_path / "run", long_run(2, 3600, 3)))
-    assert stats.rates.of == {Cause.PROCESS: pytest.approx(3 / 2 / 3602, rel=0.01)}
+    assert stats.rates.of == {SimulatedCause.PROCESS: pytest.approx(3 / 2 / 3602, rel=0.01)}
     assert stats.step == pytest.approx(1.0, rel=0.05) and stats.sync_steps == 1
     assert stats.recovery.process == pytest.approx(0.02) and stats.recovery.start == pytest.approx(4.5, abs=0.1)
     result = json.loads(plan("--from", str(tmp_path / "run"), "--time", "1h", "--json").stdout)

@@ -10,13 +10,13 @@ from model_soak.verdict import Farewell, Strike
 
 from slurm_ft.core.checkpoints import SHARED, Checkpoint
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.observe import results
 from slurm_ft.observe.event_text import describe_jit
 
-DDP = Description(jit=True, resumes=True, own_checkpoints=True)
-EVERY_STEP = Description(snapshots=True, snapshot_steps=1)
-PACED = Description(snapshots=True, snapshot_seconds=9)
+DDP = StateDescription(jit=True, resumes=True, own_checkpoints=True)
+EVERY_STEP = StateDescription(snapshots=True, snapshot_steps=1)
+PACED = StateDescription(snapshots=True, snapshot_seconds=9)
 A, B = ("node0",), ("node1",)
 
 
@@ -81,7 +81,7 @@ def test_a_restart_may_repeat_exactly_what_the_statement_allows(description, fau
         stated(description),
         Event(45.5, Kind.CHECKPOINT_ENDED, 0, {"step": 45, "complete": True}),
         Event(90.5, Kind.CHECKPOINT_ENDED, 0, {"step": 90, "complete": False}),
-        stated(Description(), t=500.0),
+        stated(StateDescription(), t=500.0),
     ]
     assert verdict.lost_work(restarted(oldest), strikes, events) == []
     (problem,) = verdict.lost_work(restarted(oldest - 1), strikes, events)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import helper_argv
 
 
@@ -17,5 +17,5 @@ from slurm_ft.launch.slurm.srun_command import helper_argv
     ],
 )
 def test_helpers_get_no_output_options(site, kept):
-    argv = helper_argv(Allocation("7", 1, options=tuple(site.split())), "name", ["node1"], ["true"])
+    argv = helper_argv(JobAllocation("7", 1, options=tuple(site.split())), "name", ["node1"], ["true"])
     assert argv[argv.index("--export=ALL") + 1 : -1] == kept.split()

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.slurm.reasons import REASONS, describe_reason, explain_pending
-from slurm_ft.slurm.states import STATES, ExitCode, Phase, SlurmState, parse_exit_code, parse_state
+from slurm_ft.slurm.states import STATES, ExitCode, JobPhase, SlurmState, parse_exit_code, parse_state
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.name)
@@ -15,8 +15,8 @@ def test_every_state_is_read_by_its_code_and_its_name_in_any_case(state: SlurmSt
     for text in (state.code, state.name, state.name.lower(), f" {state.name} ", f"{state.name}+"):
         assert parse_state(text).state is state
     assert state.description
-    assert state.phase is not Phase.UNKNOWN
-    assert [state.pending, state.running, state.final].count(True) == (state.phase is not Phase.ENDING)
+    assert state.phase is not JobPhase.UNKNOWN
+    assert [state.pending, state.running, state.final].count(True) == (state.phase is not JobPhase.ENDING)
 
 
 def test_state_names_are_unique() -> None:
@@ -54,7 +54,7 @@ def test_rw01_description_names_the_cancelling_user() -> None:
 @pytest.mark.parametrize("text", ["HIBERNATING", "COMPLET+", "R+U", "", "  ", "RUN", "RUNNING,COMPLETING"])
 def test_rw01_a_state_that_is_not_in_the_table_is_unknown_and_shown_raw(text: str) -> None:
     field = parse_state(text)
-    assert field.state.phase is Phase.UNKNOWN
+    assert field.state.phase is JobPhase.UNKNOWN
     assert field.description == f"unknown: {text.strip()}"
     assert not (field.state.pending or field.state.running or field.state.final)
 
@@ -68,7 +68,7 @@ def test_parsers_never_raise(text: str) -> None:
 
 @pytest.mark.parametrize("name", ["PREEMPTED", "COMPLETING", "NODE_FAIL", "BOOT_FAIL", "LAUNCH_FAILED"])
 def test_rw42_requeueable_states_are_not_final(name: str) -> None:
-    assert parse_state(name).state.phase is Phase.ENDING
+    assert parse_state(name).state.phase is JobPhase.ENDING
 
 
 def test_rw42_preempted_job_is_never_final() -> None:

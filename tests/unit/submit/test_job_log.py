@@ -50,7 +50,7 @@ def test_output_that_could_not_be_copied_in_time_is_pointed_out(paths, tmp_path,
     monkeypatch.setattr(job_log._JobLog, "_write", lambda self, line: is_read.wait())
     log = tmp_path / "slurm-1.out"
     with open(log, "a") as file:
-        settings = job_log.Settings("0/0", False, False, False, "", "")
+        settings = job_log.LogSettings("0/0", False, False, False, "", "")
         copy = job_log._JobLog(paths, settings, job_log.Position(), os.dup(1), os.dup(file.fileno()), False)
     before = set(threading.enumerate())
     with copy.streaming():

@@ -8,11 +8,11 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.layout import Layout, LayoutRequest, resolve_layout, with_recorded_layout
+from slurm_ft.submit.layout import LayoutRequest, RunLayout, resolve_layout, with_recorded_layout
 from slurm_ft.util.files import write_json
 
-ONE = Layout(1, 4, Origin.DEFAULT)
-TORCHFT = Layout(4, 1, Origin.TORCHFT)
+ONE = RunLayout(1, 4, Origin.DEFAULT)
+TORCHFT = RunLayout(4, 1, Origin.TORCHFT)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ TORCHFT = Layout(4, 1, Origin.TORCHFT)
         ('importlib.import_module("torchft")', TORCHFT),
         ("from slurm_ft.train import ReplicatedOptimizer", TORCHFT),
         ("import slurm_ft.train as ft\nft.ReplicatedOptimizer()", TORCHFT),
-        ('seed = os.environ["REPLICA_GROUP_ID"]', Layout(4, 1, Origin.VARIABLE)),
+        ('seed = os.environ["REPLICA_GROUP_ID"]', RunLayout(4, 1, Origin.VARIABLE)),
     ],
 )
 def test_guess_follows_the_code(tmp_path, monkeypatch, command, source, layout):
@@ -45,13 +45,13 @@ def test_guess_follows_the_code(tmp_path, monkeypatch, command, source, layout):
 @pytest.mark.parametrize(
     ("command", "options", "layout"),
     [
-        ("a.out", {"has_minimum": True}, Layout(4, 1, Origin.MIN_REPLICAS)),
+        ("a.out", {"has_minimum": True}, RunLayout(4, 1, Origin.MIN_REPLICAS)),
         ("titan", {}, TORCHFT),
-        ("sh -c ./a.out<${REPLICA_GROUP_ID}", {}, Layout(4, 1, Origin.WRAPPER)),
-        ("a.out", {"replicas": 3}, Layout(3, 1)),
-        ("a.out", {"nodes_per_replica": 2}, Layout(2, 2)),
-        ("titan", {"launch_nodes": 4}, Layout(1, 4)),
-        ("titan", {"nodes": None}, Layout(1, 1)),
+        ("sh -c ./a.out<${REPLICA_GROUP_ID}", {}, RunLayout(4, 1, Origin.WRAPPER)),
+        ("a.out", {"replicas": 3}, RunLayout(3, 1)),
+        ("a.out", {"nodes_per_replica": 2}, RunLayout(2, 2)),
+        ("titan", {"launch_nodes": 4}, RunLayout(1, 4)),
+        ("titan", {"nodes": None}, RunLayout(1, 1)),
     ],
 )
 def test_options_take_precedence(command, options, layout):

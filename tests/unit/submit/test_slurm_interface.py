@@ -22,7 +22,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.health.slingshot import compare_vnis
-from slurm_ft.launch.base import Allocation, KeeperRequest
+from slurm_ft.launch.base import JobAllocation, KeeperStepRequest
 from slurm_ft.launch.slurm.srun_command import head_argv, keeper_argv, srun_argv, step_environment
 from slurm_ft.node.gpu_visibility import shared_vni
 from slurm_ft.observe import runs
@@ -114,8 +114,8 @@ def test_configless_slurm_variables_reach_job_steps() -> None:
 
 
 def test_site_options_reach_every_srun(tmp_path: Path) -> None:
-    allocation = Allocation("12", 4, 2, ("--gpu-bind=none",))
-    keepers = KeeperRequest(RunPaths(tmp_path), ("node1",), 1, 1.0)
+    allocation = JobAllocation("12", 4, 2, ("--gpu-bind=none",))
+    keepers = KeeperStepRequest(RunPaths(tmp_path), ("node1",), 1, 1.0)
     for argv in (
         srun_argv(allocation, "n", ["node1"], ["true"]),
         probe_argv(allocation, "node1"),

@@ -18,7 +18,7 @@ from slurm_ft.slurm.states import STATES
 from slurm_ft.submit.submitit_files import run_folder
 from slurm_ft.submit.submitit_results import _was_warned
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA
-from slurm_ft.submitit_plugin.job import FINAL_STATES, JobState, SlurmFTJob, Watcher
+from slurm_ft.submitit_plugin.job import FINAL_STATES, JobState, QueueWatcher, SlurmFTJob
 from slurm_ft.submitit_plugin.parameters import build_spec, per_node_parameters
 
 
@@ -109,7 +109,7 @@ def test_watcher_polls_once_and_treats_unlisted_jobs_as_done(programs: Path, tmp
     lines = "".join(f"{job}|{name}|{state}|{rest}job\x1f\n" for job, name, state in rows)
     (tmp_path / "answer").write_text(lines)
     fake_command(programs, "squeue", f"echo call >>{tmp_path}/calls; cat {tmp_path}/answer")
-    watcher = Watcher(delay_s=60)
+    watcher = QueueWatcher(delay_s=60)
     ids = ["7_1", "7_30", "8", "10", "11"]
     for job in ids:
         watcher.register_job(job)

@@ -11,11 +11,11 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train import notices
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.journal import Saved
+from slurm_ft.train.recovery.journal import SavedCheckpoint
 from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
@@ -24,12 +24,12 @@ from slurm_ft.train.world import phase, processes, volatile
 from slurm_ft.train.world.identity import Identity, digest
 
 
-class Refused(Exception):
+class PeerRefused(Exception):
     pass
 
 
 def refuse(cause, hint):
-    raise Refused(f"{cause}; {hint}")
+    raise PeerRefused(f"{cause}; {hint}")
 
 
 class FakeStore:
@@ -100,9 +100,9 @@ class FakeRun:
         # The state of the process.
         self.monkeypatch.setattr(notices, "_warnings", {})
         self.monkeypatch.setattr(claiming, "_ending", claiming._Ending())
-        self.monkeypatch.setattr(ending, "succeeded", Event())
-        self.monkeypatch.setattr(observer, "before_write", Event())
-        self.monkeypatch.setattr(observer, "before_save", Event())
+        self.monkeypatch.setattr(ending, "succeeded", Publisher())
+        self.monkeypatch.setattr(observer, "before_write", Publisher())
+        self.monkeypatch.setattr(observer, "before_save", Publisher())
 
     # A front end
 
@@ -120,7 +120,7 @@ class FakeRun:
             aliases=[claiming.digest_name(alias) for alias in volatile.without_job_id(name)],
         )
         directories = [str(self.folder / name)]
-        return claiming.Start(name, identity, directories, process_seed, 0, bool(process_seed))
+        return claiming.TrainingStart(name, identity, directories, process_seed, 0, bool(process_seed))
 
     def claim(self, name="out", **given):
         return claiming.claim(self.describe(name, **given))
@@ -150,7 +150,7 @@ class FakeRun:
             checkpoint = (self.folder / name if saves else training.folder) / f"checkpoint-{last_step}"
             checkpoint.mkdir(parents=True, exist_ok=True)
             with training.changing() as entry:
-                entry.checkpoints.append(Saved(last_step, str(checkpoint)))
+                entry.checkpoints.append(SavedCheckpoint(last_step, str(checkpoint)))
         if finishes:
             training.finish(steps)
             claiming.watch_ending(training)

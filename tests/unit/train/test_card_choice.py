@@ -44,21 +44,21 @@ def test_ranks_divide_the_fast_cards(interfaces, expected):
     ],
 )
 def test_card_is_paired_with_the_one_on_its_rail(far, expected):
-    peer = cards.Peer.parse(f"slurm-ft://node2:4000?{far}")
+    peer = cards.PeerAddresses.parse(f"slurm-ft://node2:4000?{far}")
     assert [route.host for route in routes.routes_over([Interface("ib1", "10.1.0.1", 4e5, 16)], peer)] == expected
 
 
 def test_cards_of_one_subnet_with_other_names_are_paired_in_order():
-    peer = cards.Peer.parse("slurm-ft://node2:4000?ibp14=10.1.0.8/16&ibp24=10.1.0.9/16")
+    peer = cards.PeerAddresses.parse("slurm-ft://node2:4000?ibp14=10.1.0.8/16&ibp24=10.1.0.9/16")
     own = [Interface("ibp22", "10.1.0.2", 4e5, 16), Interface("ibp12", "10.1.0.1", 4e5, 16)]
     assert [route.host for route in routes.routes_over(own, peer)] == ["10.1.0.9", "10.1.0.8"]
 
 
 @pytest.mark.parametrize("url", ["slurm-ft://node1:80", "slurm-ft://[fd00::1]:80?ib0.8001=10.1.0.1/16&a=10.2.0.1/31"])
 def test_address_survives_parsing(url):
-    assert cards.Peer.parse(url).url() == url
+    assert cards.PeerAddresses.parse(url).url() == url
 
 
 def test_malformed_card_is_a_transport_error():
     with pytest.raises(TransportError, match="malformed"):
-        cards.Peer.parse("slurm-ft://node1:80?ib0=node1")
+        cards.PeerAddresses.parse("slurm-ft://node1:80?ib0=node1")

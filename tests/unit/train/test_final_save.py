@@ -12,7 +12,9 @@ from slurm_ft.train.replicas import final_save, lighthouse, survivors
     [([], True), (["lost"], True), (["silent"], True), (["alive"], False), (["silent", "alive"], False)],
 )
 def test_a_replica_writes_only_if_none_ahead_of_it_is_alive(monkeypatch, ahead, writes):
-    status = lighthouse.Status(heartbeats={"own": 0.0, "alive": 0.0, "lost": 0.0, "silent": 2 * final_save.SILENCE})
+    status = lighthouse.LighthouseStatus(
+        heartbeats={"own": 0.0, "alive": 0.0, "lost": 0.0, "silent": 2 * final_save.SILENCE}
+    )
     monkeypatch.setattr(lighthouse, "fetch_status", lambda url: status)
     monkeypatch.setattr(survivors, "lost", {"lost": 0.0})
     monkeypatch.setattr(final_save, "has_handover", lambda: False)

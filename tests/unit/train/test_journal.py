@@ -14,7 +14,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import claiming, journal
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world.volatile import mask
-from tests.unit.train.fake_run import Refused
+from tests.unit.train.fake_run import PeerRefused
 
 # Recognition
 
@@ -198,7 +198,7 @@ def test_doubt_stops_the_run_before_it_overwrites_checkpoints_and_changes_nothin
     before = [training.entry for training in journal.trainings()]
     for by_user in (False, True):
         run.restart(by_user)
-        with pytest.raises(Refused, match=r"would overwrite its checkpoints in .*/out;.*--force-resume"):
+        with pytest.raises(PeerRefused, match=r"would overwrite its checkpoints in .*/out;.*--force-resume"):
             run.train()
     assert [training.entry for training in journal.trainings()] == before
     run.submit(force=True)
@@ -208,7 +208,7 @@ def test_doubt_stops_the_run_before_it_overwrites_checkpoints_and_changes_nothin
 def test_restart_with_other_arguments_and_settings_does_not_take_over_the_directory(run):
     run.train(lr=0.01, argv=["--lr=0.01"], finishes=False, saves=True)
     run.restart()
-    with pytest.raises(Refused, match=r"differs from the interrupted training \(lr was 0.01 and is 0.3\)"):
+    with pytest.raises(PeerRefused, match=r"differs from the interrupted training \(lr was 0.01 and is 0.3\)"):
         run.train(lr=0.3, argv=["--lr=0.3"])
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 
@@ -14,7 +14,7 @@ from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 @pytest.fixture
 def on_load(monkeypatch):
     def subscribe(torch, callback):
-        monkeypatch.setattr(observer, "after_load", Event(lambda: observer._hook_torch_load(torch)))
+        monkeypatch.setattr(observer, "after_load", Publisher(lambda: observer._hook_torch_load(torch)))
         observer.after_load.subscribe(callback)
 
     return subscribe

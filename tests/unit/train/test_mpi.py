@@ -9,7 +9,7 @@ import cloudpickle
 import pytest
 
 from slurm_ft import env
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import automatic, progress, refusal
 from slurm_ft.train.runtime.guards import mpi
@@ -34,7 +34,7 @@ class Rank:
         self.module.Is_finalized = lambda: False
         events = (observer, "before_update"), (observer, "before_save"), (progress, "step_completed")
         for owner, name in (*events, (observer, "before_write"), (ending, "succeeded")):
-            monkeypatch.setattr(owner, name, Event())
+            monkeypatch.setattr(owner, name, Publisher())
         monkeypatch.setattr(automatic, "replica_size", 4)
         monkeypatch.setattr(mpi, "world_size", lambda: self._group_size)
         monkeypatch.setattr(refusal, "refuse", self._refuse)

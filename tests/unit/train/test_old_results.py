@@ -7,7 +7,7 @@ import pytest
 from slurm_ft import env
 from slurm_ft.train.world.pins import Pins, Read, check_command, stamp_of
 from slurm_ft.util.files import write_json
-from tests.unit.train.fake_run import Refused
+from tests.unit.train.fake_run import PeerRefused
 
 REMEDY = "use a new --run-dir to train it again, or add --force-resume"
 
@@ -51,7 +51,7 @@ def test_edited_file_is_refused_until_the_edit_is_undone(run):
     fix_loss(run)
     for code in (0, 93):
         run.submit(after=code)
-        with pytest.raises(Refused, match=rf"train\.py has changed; {REMEDY}"):
+        with pytest.raises(PeerRefused, match=rf"train\.py has changed; {REMEDY}"):
             train(run)
     run.script.write_text(original)
     run.submit(after=93)
@@ -71,7 +71,7 @@ def test_edited_file_is_refused_until_the_edit_is_undone(run):
 )
 def test_other_command_data_or_settings_are_refused(run, job, given, cause):
     run.submit(after=0, **job)
-    with pytest.raises(Refused, match=f"{cause}.*{REMEDY}"):
+    with pytest.raises(PeerRefused, match=f"{cause}.*{REMEDY}"):
         train(run, **given)
 
 
@@ -81,7 +81,7 @@ def test_edited_shell_script_is_refused(run):
     check_command(["bash", "train.sh"], {**os.environ, env.PINNED: str(run.paths.pinned), env.WORKDIR: str(run.folder)})
     wrapper.write_text("python prepare.py && python train.py")
     run.submit(after=0)
-    with pytest.raises(Refused, match=r"train\.sh has changed"):
+    with pytest.raises(PeerRefused, match=r"train\.sh has changed"):
         train(run)
 
 
@@ -98,7 +98,7 @@ def test_result_of_unpinned_files_cannot_be_vouched_for(run):
     run.submit(pin_files=False)
     train(run)
     run.submit(after=0, pin_files=False)
-    with pytest.raises(Refused, match="its files were not pinned"):
+    with pytest.raises(PeerRefused, match="its files were not pinned"):
         train(run)
 
 
@@ -117,7 +117,7 @@ def test_more_epochs_do_not_extend_a_training_that_its_steps_limit(run):
     train(run, name="limited", num_train_epochs=3)
     fix_loss(run)
     run.submit(after=0)
-    with pytest.raises(Refused, match=REMEDY):
+    with pytest.raises(PeerRefused, match=REMEDY):
         train(run, name="limited", num_train_epochs=5)
 
 
@@ -126,7 +126,7 @@ def test_training_that_the_script_has_broken_off_is_an_old_result_too(run):
     train(run, name="pruned", lr=0.2)
     fix_loss(run)
     run.submit(after=0)
-    with pytest.raises(Refused, match=REMEDY):
+    with pytest.raises(PeerRefused, match=REMEDY):
         train(run, name="pruned")
 
 
@@ -166,7 +166,7 @@ def test_requeue_before_the_training_does_not_lift_the_refusal(run):
     fix_loss(run)
     run.submit(after=0)
     run.submit(after=75, job_id="2", requeues=1)
-    with pytest.raises(Refused, match=REMEDY):
+    with pytest.raises(PeerRefused, match=REMEDY):
         train(run)
 
 
@@ -175,13 +175,13 @@ def test_success_that_skips_the_training_does_not_vouch_for_an_edit(run):
     run.submit(after=0)
     pin(run, run.script)
     run.submit(after=0)
-    with pytest.raises(Refused, match=REMEDY):
+    with pytest.raises(PeerRefused, match=REMEDY):
         train(run)
 
 
 def test_more_steps_continue_the_training_unless_a_hyperparameter_has_changed_too(run):
     run.submit(after=0)
-    with pytest.raises(Refused, match=r"for more steps although lr was 0\.1 and is 0\.2"):
+    with pytest.raises(PeerRefused, match=r"for more steps although lr was 0\.1 and is 0\.2"):
         train(run, steps=20, lr=0.2)
     run.submit(after=93)
     assert train(run, steps=20) == 10

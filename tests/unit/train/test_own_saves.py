@@ -5,9 +5,9 @@ import io
 import pytest
 
 from slurm_ft.core.preset import Preset, find_checkpoint
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime.monitors.own_saves import Content, Save, SaveWatcher
+from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave, SaveWatcher
 
 
 @pytest.mark.parametrize(
@@ -28,13 +28,13 @@ from slurm_ft.train.runtime.monitors.own_saves import Content, Save, SaveWatcher
 )
 def test_pattern(tmp_path, monkeypatch, first, later, content, pattern):
     monkeypatch.chdir(tmp_path)
-    assert Save(str(tmp_path / first), content, 100).pattern == pattern
+    assert OwnSave(str(tmp_path / first), content, 100).pattern == pattern
     assert not Preset(checkpoints=(pattern,)).problems()
     assert find_checkpoint((pattern,), str(tmp_path / first)) and find_checkpoint((pattern,), str(tmp_path / later))
 
 
 def test_statement_suggests_the_pattern_and_no_resume_flag():
-    lines = assess([Description(), Description(pattern="ckpt_{step}.pt")], Setup(ranks=2)).lines()
+    lines = assess([StateDescription(), StateDescription(pattern="ckpt_{step}.pt")], Setup(ranks=2)).lines()
     assert "(pass --checkpoints 'ckpt_{step}.pt', and --resume-args with its own option for resuming" in lines[1]
 
 

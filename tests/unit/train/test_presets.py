@@ -11,35 +11,37 @@ import pytest
 
 from slurm_ft import env
 from slurm_ft.core.preset import Preset, find_checkpoint
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.settings.presets import bundled
 from slurm_ft.train.presets import activity, arguments, ending, files, resume, watcher
-from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Checkpoint, Journal, Start
-from slurm_ft.train.presets.resume_check import Options
+from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Journal, ObservedCheckpoint, ProcessStart
+from slurm_ft.train.presets.resume_check import ResumeOptions
 from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
-from slurm_ft.train.runtime.monitors.own_saves import Content, Save
+from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave
 from slurm_ft.util.kept_files import unshare
 
 PRESETS = bundled()
 TRACKER = "latest_checkpointed_iteration.txt"
 
 
-class Refused(Exception):
+class PeerRefused(Exception):
     pass
 
 
 class Program:
     """Plays rank 0 of one attempt, and calls its watcher as the hooks would."""
 
-    def __init__(self, folder, preset, ranks=2, total=None, options=Options()):  # noqa: B008
+    def __init__(self, folder, preset, ranks=2, total=None, options=ResumeOptions()):  # noqa: B008
         self.folder = folder
         self.preset = preset
         self.journal = Journal(str(folder / "run"), "0")
         self.journal.refresh()
         self.resumed = resume.choose(preset, self.journal, "training")
-        start = Start("1", "train.py", ranks, training="training", resumes=self.resumed.id if self.resumed else "")
+        start = ProcessStart(
+            "1", "train.py", ranks, training="training", resumes=self.resumed.id if self.resumed else ""
+        )
         self.journal.write(start)
         self.watcher = Watcher(preset, self.journal, start, total, options)
         self.updates = 0
@@ -85,7 +87,7 @@ def read(path):
 @pytest.fixture(autouse=True)
 def outside_a_rank(monkeypatch):
     def refuse(cause, hint):
-        raise Refused(cause)
+        raise PeerRefused(cause)
 
     monkeypatch.setattr(refusal, "refuse", refuse)
     monkeypatch.setattr(progress, "latest", {})
@@ -179,7 +181,7 @@ def test_run_whose_only_checkpoint_another_process_has_overwritten_does_not_star
 def test_replicas_that_begin_the_same_checkpoint_at_once_are_refused_at_the_next(tmp_path):
     program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "5")
     shutil.copytree(program.journal.folder, program.journal.folder.with_name("1"))
-    with pytest.raises(Refused, match=r"replica 1 writes its checkpoint to .*ckpt\.pt too"):
+    with pytest.raises(PeerRefused, match=r"replica 1 writes its checkpoint to .*ckpt\.pt too"):
         program.train(5).save("ckpt.pt", "10")
     assert read(tmp_path / "ckpt.pt") == "5"
 
@@ -421,7 +423,7 @@ def test_only_the_newest_checkpoint_stays_linked(tmp_path):
 
 def test_program_that_counts_from_zero_is_refused_before_it_writes(tmp_path):
     program = Program(tmp_path, PRESETS["litgpt"]).train(5).save("step-5/lit_model.pth", "trained").restart()
-    with pytest.raises(Refused, match="has started over"):
+    with pytest.raises(PeerRefused, match="has started over"):
         program.train(5).save("step-5/lit_model.pth", "fresh")
     assert read(tmp_path / "step-5/lit_model.pth") == "trained"
 
@@ -506,7 +508,7 @@ def test_optimizer_outside_the_pattern_is_pointed_out(tmp_path, monkeypatch, nam
     warnings = []
     monkeypatch.setattr(watcher, "warn", lambda key, text: warnings.append(text))
     program = Program(tmp_path, Preset(checkpoints=("weights.pt",))).train(5).save("weights.pt").train()
-    program.watcher.on_stray_save(Save(str(tmp_path / name), Content.STATE, 5))
+    program.watcher.on_stray_save(OwnSave(str(tmp_path / name), Content.STATE, 5))
     assert any(f"pass --checkpoints {name}" in text for text in warnings) == warns
 
 
@@ -528,26 +530,26 @@ def test_file_that_all_checkpoints_share_comes_back_with_the_one_that_is_resumed
 def statement():
     """Rank 1 knows nothing of the checkpoints."""
     known = {"resumes": True, "own_checkpoints": True}
-    return assess([Description(**known | protection._reporter._common), Description(**known)], Setup(ranks=2))
+    return assess([StateDescription(**known | protection._reporter._common), StateDescription(**known)], Setup(ranks=2))
 
 
 def test_protection_is_unverified_until_a_checkpoint_matches(tmp_path):
     program = Program(tmp_path, PRESETS["nanogpt"]).train(5)
-    program.watcher.on_stray_save(Save("/out/best.pt", Content.WEIGHTS, 5))
+    program.watcher.on_stray_save(OwnSave("/out/best.pt", Content.WEIGHTS, 5))
     assert statement().is_unverified and not statement().protected
-    program.watcher.on_stray_save(Save("/out/ckpt.pth", Content.STATE, 5))
+    program.watcher.on_stray_save(OwnSave("/out/ckpt.pth", Content.STATE, 5))
     assert not statement().is_unverified and not statement().protected
     assert (
         "which does not match ckpt.pt (if that is its checkpoint, pass --checkpoints ckpt.pth)" in statement().causes[0]
     )
     program.save("ckpt.pt").train()
-    program.watcher.on_stray_save(Save("/out/best.pt", Content.STATE, 6))
+    program.watcher.on_stray_save(OwnSave("/out/best.pt", Content.STATE, 6))
     assert statement().protected
 
 
 def test_pattern_that_matches_only_the_first_checkpoint_withdraws_the_protection(tmp_path):
     program = Program(tmp_path, Preset(checkpoints=("step_5",))).train(5).save("step_5/state.pt").train(5)
-    program.watcher.on_stray_save(Save(str(tmp_path / "step_10/state.pt"), Content.STATE, 10))
+    program.watcher.on_stray_save(OwnSave(str(tmp_path / "step_10/state.pt"), Content.STATE, 10))
     assert not statement().protected
     assert "--checkpoints 'step_{step}/state.pt'" in statement().causes[0]
 
@@ -579,10 +581,10 @@ def test_exit_is_early_only_if_work_is_left_and_the_checkpoint_has_advanced(
 
 
 def run_training(journal, attempt, exact_command, outcome=FINISHED):
-    start = Start(attempt, "train.py", 1, "train --data *", exact_command, outcome=outcome)
+    start = ProcessStart(attempt, "train.py", 1, "train --data *", exact_command, outcome=outcome)
     start.training = resume.find_training(journal, start, identity="")
     journal.write(start)
-    journal.write(Checkpoint(start.training, "ckpt.pt", {}, 5, 1))
+    journal.write(ObservedCheckpoint(start.training, "ckpt.pt", {}, 5, 1))
     return start.training
 
 
@@ -684,7 +686,7 @@ def test_total_steps_come_from_the_arguments(given, total):
 
 def test_long_evaluation_suspends_the_hang_timeout_until_the_thread_stands_still():
     phases = []
-    watch = activity.Activity(lambda: "eval", phases.append)
+    watch = activity.PauseActivity(lambda: "eval", phases.append)
     watch.on_step(0.0)
     watch.on_step(30.0)
     assert not watch.is_paused(65.0)

@@ -10,7 +10,7 @@ from slurm_ft import env
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, PENDING, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.state.errors import InvalidState, Misfit
-from tests.unit.train.fake_run import FakeStore, Refused
+from tests.unit.train.fake_run import FakeStore, PeerRefused
 
 MISFIT = Candidate(JIT, 5, misfit="it was written by 2 ranks, and this job has 4")
 
@@ -71,7 +71,9 @@ def test_state_that_does_not_fit_is_refused_and_stays(run, is_known_in_advance):
     store = FakeStore(state, errors={state: Misfit(MISFIT.misfit)})
     for by_user in (False, True):
         run.restart(by_user)
-        with pytest.raises(Refused, match=r"step 5 is the newest state, but it was written by 2 ranks.*--force-resume"):
+        with pytest.raises(
+            PeerRefused, match=r"step 5 is the newest state, but it was written by 2 ranks.*--force-resume"
+        ):
             run.resume(run.claim(), FakeStore(disk(3)), store)
     assert store.candidates == [state]
 
@@ -139,7 +141,7 @@ def test_store_that_can_reload_falls_back_at_once(run):
 @pytest.mark.parametrize("steps", [[5], [1, 3, 5]], ids=["no older one", "the older one fails too"])
 def test_checkpoints_that_do_not_verify_stop_the_run(run, steps):
     store = FakeStore(*map(disk, steps), errors=damaged(disk(3), disk(5)), can_reload=True)
-    with pytest.raises(Refused, match="is damaged"):
+    with pytest.raises(PeerRefused, match="is damaged"):
         run.resume(run.claim(), store)
 
 
@@ -147,7 +149,7 @@ def test_second_rejected_checkpoint_stops_the_run_and_a_resubmission_may_try_bot
     training = run.claim()
     with training.changing() as entry:
         entry.rejected = ["checkpoint-5"]
-    with pytest.raises(Refused, match="step 3 is damaged"):
+    with pytest.raises(PeerRefused, match="step 3 is damaged"):
         run.resume(training, FakeStore(disk(1), disk(3), errors=damaged(disk(3))))
     run.restart(by_user=True)
     assert run.claim().entry.rejected == []
@@ -166,7 +168,7 @@ def verify(run, **conditions):
 
 def test_changed_conditions_stop_every_restart_until_the_user_resubmits(run):
     for _ in range(2):
-        with pytest.raises(Refused, match=r"lr was 0\.1 and is 0\.2"):
+        with pytest.raises(PeerRefused, match=r"lr was 0\.1 and is 0\.2"):
             verify(run, lr="0.2")
         run.restart()
     run.restart(by_user=True)
@@ -212,7 +214,7 @@ def test_other_random_numbers_do_not_continue_a_state_on_another_split(run, by_u
     run.restart()
     start("a", first)
     run.restart(by_user)
-    with pytest.raises(Refused, match="another random split"):
+    with pytest.raises(PeerRefused, match="another random split"):
         start("b", second)
     run.submit(force=True)
     start("b", second)
@@ -223,5 +225,5 @@ def test_script_does_not_resume_a_finished_training_on_another_split(run):
     own = FakeStore(Candidate(DISK, 10, path=str(run.folder / "split" / "checkpoint-10")))
     for by_user in (False, True):
         run.restart(by_user)
-        with pytest.raises(Refused, match="another random split"):
+        with pytest.raises(PeerRefused, match="another random split"):
             run.resume(run.claim("split", process_seed="b", data="#b", weights="other"), own, asks_to_resume=True)

@@ -9,9 +9,9 @@ import pytest
 from slurm_ft.core.preset import Preset
 from slurm_ft.train import notices
 from slurm_ft.train.patches import observer
-from slurm_ft.train.presets.resume_check import Options
+from slurm_ft.train.presets.resume_check import ResumeOptions
 from slurm_ft.train.runtime import progress
-from tests.unit.train.test_presets import Program, Refused, outside_a_rank, read, statement  # noqa: F401
+from tests.unit.train.test_presets import PeerRefused, Program, outside_a_rank, read, statement  # noqa: F401
 
 torch = pytest.importorskip("torch")
 PRESET = Preset(checkpoints=("last.pt",))
@@ -33,7 +33,7 @@ class Training(Program):
     """Has one model and one optimizer for each entry of `kinds`. The bias of each model is frozen."""
 
     def __init__(self, folder, kinds=("AdamW",), seed=0, width=8, preset=PRESET, **options):
-        super().__init__(folder, preset, options=Options(**options))
+        super().__init__(folder, preset, options=ResumeOptions(**options))
         observer.counter = observer.StepCounter()
         torch.manual_seed(seed)
         self.models = [torch.nn.Linear(8, width) for _ in kinds]
@@ -94,7 +94,7 @@ def test_whole_resume_is_verified_again_and_again(tmp_path, packets, kinds):
         packets.clear()
         state = Training(tmp_path, kinds, require_protection=True).load(state).train().checkpoint()
         assert is_verified(packets)
-    with pytest.raises(Refused, match="has started over"):
+    with pytest.raises(PeerRefused, match="has started over"):
         Training(tmp_path, kinds).train()
 
 
@@ -130,7 +130,7 @@ def test_stop_names_the_file_that_was_loaded_instead(tmp_path):
     Training(tmp_path).train().checkpoint()
     resumed = Training(tmp_path)
     resumed.watcher.check.after_load(tmp_path / "pretrained.pt")
-    with pytest.raises(Refused, match=r"has loaded is .*/pretrained\.pt"):
+    with pytest.raises(PeerRefused, match=r"has loaded is .*/pretrained\.pt"):
         resumed.train()
 
 
@@ -154,7 +154,7 @@ def test_step_that_only_creates_the_state_is_no_start_over(tmp_path, packets, ki
 @pytest.mark.parametrize("steps_before_save", [0, 1, 3])
 def test_program_that_starts_over_is_stopped_with_its_checkpoint_intact(tmp_path, packets, seed, steps_before_save):
     Training(tmp_path).train().checkpoint()
-    with pytest.raises(Refused, match="has started over"):
+    with pytest.raises(PeerRefused, match="has started over"):
         Training(tmp_path, seed=seed).train(steps_before_save).save("last.pt", "fresh").train()
     assert read(tmp_path / "last.pt") == "trained"
     assert "healed" not in packets
@@ -163,7 +163,7 @@ def test_program_that_starts_over_is_stopped_with_its_checkpoint_intact(tmp_path
 def test_program_that_normalizes_its_weights_cannot_hide_a_start_over(tmp_path):
     Training(tmp_path).train().checkpoint()
     fresh = Training(tmp_path, seed=1)
-    with pytest.raises(Refused, match="has started over"):
+    with pytest.raises(PeerRefused, match="has started over"):
         for _ in range(3):
             fresh.train(1).models[0].weight.data.mul_(0.5)
 
@@ -173,7 +173,7 @@ def test_program_that_normalizes_its_weights_cannot_hide_a_start_over(tmp_path):
 )
 def test_partial_resume_names_the_part_and_withdraws_the_protection(tmp_path, packets, omitted, part):
     state = Training(tmp_path).train().checkpoint()
-    with pytest.raises(Refused, match=f"--require-protection: the program has not restored {part} from"):
+    with pytest.raises(PeerRefused, match=f"--require-protection: the program has not restored {part} from"):
         Training(tmp_path, require_protection=True).load(state, **{omitted: False}).train()
     Training(tmp_path).load(state, **{omitted: False}).train().checkpoint()
     assert f"lacks {part}," in notices._warnings["state_lacks"]

@@ -2,17 +2,17 @@
 
 import pytest
 
-from slurm_ft.train.titan.save_agreement import Agreement, EarlySync, Proposal, agree, early_step
+from slurm_ft.train.titan.save_agreement import Agreement, EarlySync, SaveProposal, agree, early_step
 
 
 def test_joining_replicas_neither_write_nor_set_the_step():
     proposals = [
-        Proposal("s", True, EarlySync(1, 0)),
-        Proposal("", False, None),
-        Proposal("s", False, EarlySync(47, 0)),
-        Proposal("s", False, EarlySync(45, 0)),
+        SaveProposal("s", True, EarlySync(1, 0)),
+        SaveProposal("", False, None),
+        SaveProposal("s", False, EarlySync(47, 0)),
+        SaveProposal("s", False, EarlySync(45, 0)),
     ]
-    received = {replica: Proposal.decode(proposal.encode()) for replica, proposal in enumerate(proposals)}
+    received = {replica: SaveProposal.decode(proposal.encode()) for replica, proposal in enumerate(proposals)}
     assert agree(received) == Agreement("s", 2, EarlySync(45, 0))
     assert agree({1: received[1]}) == Agreement()
 
@@ -28,5 +28,5 @@ def test_early_step(step, committed, delay, seconds, expected):
 @pytest.mark.parametrize("request_id", ["", "stop"])
 @pytest.mark.parametrize(("failures", "writer"), [((1, 0, 0), 1), ((1, 1, 0), 2), ((1, 1, 1), 0)])
 def test_first_replica_with_the_fewest_failed_writes_is_the_writer(request_id, failures, writer):
-    sent = [Proposal(request_id, False, None, count).encode() for count in failures]
-    assert agree(dict(enumerate(map(Proposal.decode, sent)))) == Agreement(request_id, writer)
+    sent = [SaveProposal(request_id, False, None, count).encode() for count in failures]
+    assert agree(dict(enumerate(map(SaveProposal.decode, sent)))) == Agreement(request_id, writer)

@@ -16,7 +16,7 @@ from slurm_ft.train import last_save
 from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
-from slurm_ft.train.replicas.lighthouse import Status
+from slurm_ft.train.replicas.lighthouse import LighthouseStatus
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
@@ -78,7 +78,7 @@ def test_single_rank_answers_a_request_once(wire: Wire) -> None:
     ids=["left behind", "no quorum", "peer is older", "member"],
 )
 def test_replica_that_was_left_behind_saves_after_its_heal(wire, monkeypatch, quorum, saved_step):
-    status = Status(quorum)
+    status = LighthouseStatus(quorum)
     saver = Saver(0, 1)
     saver.callback = lambda step: "/ckpt/latest"
     saver.receive_request({"id": "a"})

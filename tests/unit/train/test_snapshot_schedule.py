@@ -6,8 +6,8 @@ import random
 import pytest
 
 from slurm_ft.keeper.protocol import Room
-from slurm_ft.train.recovery.memory.budget import Request, decide
-from slurm_ft.train.recovery.memory.schedule import Schedule, Status
+from slurm_ft.train.recovery.memory.budget import MemoryRequest, decide
+from slurm_ft.train.recovery.memory.schedule import SnapshotSchedule, SnapshotStatus
 
 GB = 10**9
 
@@ -17,7 +17,7 @@ def simulate(steps, step_seconds, duration, checkpoint_every=0):
 
     `step_seconds` and `duration` are functions of the step.
     """
-    schedule = Schedule(None)
+    schedule = SnapshotSchedule(None)
     schedule.estimate(GB, None)
     taken = []
     now = ended_at = met_at = 0.0
@@ -28,7 +28,7 @@ def simulate(steps, step_seconds, duration, checkpoint_every=0):
         now += step_seconds(step)
         if schedule.is_meeting_due(step):
             meetings += 1
-            status = Status(
+            status = SnapshotStatus(
                 running=now - taken[-1][0] if now < ended_at else None,
                 duration=taken[-1][1] if taken else 0.0,
                 since_snapshot=now - ended_at,
@@ -95,23 +95,23 @@ def test_slow_first_copy_is_measured_once_more(second, starts):
 
 
 def test_fixed_interval_meets_only_for_its_steps():
-    schedule = Schedule(4)
-    assert not schedule.decide(1, Status())
+    schedule = SnapshotSchedule(4)
+    assert not schedule.decide(1, SnapshotStatus())
     assert [step for step in range(2, 13) if schedule.is_meeting_due(step)] == [4, 8, 12]
-    assert schedule.decide(4, Status())
+    assert schedule.decide(4, SnapshotStatus())
 
 
 def test_snapshot_counts_only_if_all_ranks_have_taken_it():
-    first = Status(unconfirmed="a", duration=1.0, since_snapshot=9.0)
-    second = Status(running=0.0, unconfirmed="a", duration=3.0, since_snapshot=7.0)
-    assert Status.of_all([first, second]) == second
-    assert Status.of_all([first, Status()]).unconfirmed == ""
+    first = SnapshotStatus(unconfirmed="a", duration=1.0, since_snapshot=9.0)
+    second = SnapshotStatus(running=0.0, unconfirmed="a", duration=3.0, since_snapshot=7.0)
+    assert SnapshotStatus.of_all([first, second]) == second
+    assert SnapshotStatus.of_all([first, SnapshotStatus()]).unconfirmed == ""
 
 
 def requests(available, sizes=(10, 10), machines="ab", held=0, reusable=0, copies=2):
     """Two nodes with one rank each."""
     rooms = [Room(machine, free, held, reusable, copies) for machine, free in zip(machines, available, strict=True)]
-    return [Request(f"node{number}", size, rooms[number]) for number, size in enumerate(sizes)]
+    return [MemoryRequest(f"node{number}", size, rooms[number]) for number, size in enumerate(sizes)]
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,12 @@ from slurm_ft.cli.check import check_command
 from slurm_ft.cli.run import parse_options
 from slurm_ft.errors import RunFailed
 from slurm_ft.training_check import PART_NAMES, launch, parts
-from slurm_ft.training_check.check import Request, TrainingCheck
-from slurm_ft.training_check.parts import PARTS, Node, Site, Store
+from slurm_ft.training_check.check import CheckRequest, TrainingCheck
+from slurm_ft.training_check.parts import PARTS, CheckSite, ExpectedStore, SurveyedNode
 from slurm_ft.training_check.report import redact
 
 VERSIONS = {"torch": "2.13.0", "torchft": "0.2.0", "transformers": "5", "accelerate": "1", "deepspeed": "0"}
-NODE = Node(VERSIONS, wrappers=["FullyShardedDataParallel", "fully_shard"], is_fast=True)
+NODE = SurveyedNode(VERSIONS, wrappers=["FullyShardedDataParallel", "fully_shard"], is_fast=True)
 
 
 def test_command_knows_all_parts():
@@ -26,7 +26,7 @@ def test_command_knows_all_parts():
 @pytest.mark.parametrize(("nodes", "gpus"), [(1, 0), (2, 0), (1, 2), (1, 3), (2, 1), (3, 8), (128, 8)])
 @pytest.mark.parametrize("name", PARTS)
 def test_both_trainings_have_the_same_ranks_and_fit_the_job(name, nodes, gpus):
-    site = Site("slurm", nodes, NODE, gpus)
+    site = CheckSite("slurm", nodes, NODE, gpus)
     plan = parts.plan(PARTS[name], site)
     sizes = []
     for arguments in (plan.plain_options, plan.protected_options):
@@ -40,14 +40,14 @@ def test_both_trainings_have_the_same_ranks_and_fit_the_job(name, nodes, gpus):
 @pytest.mark.parametrize(
     ("site", "skipped"),
     [
-        (Site("slurm", 2, NODE, 8), []),
-        (Site("local", 1, NODE, 0), ["offload", "zero"]),
-        (Site("local", 1, replace(NODE, has_cpu_events=False), 0), ["fsdp2", "offload", "zero"]),
-        (Site("slurm", 1, NODE, 1), ["replicas"]),
-        (Site("slurm", 1, NODE, 8, can_run_locally=False), ["replicas"]),
-        (Site("slurm", 2, NODE, 8, has_lighthouse=False), ["replicas"]),
-        (Site("slurm", 2, replace(NODE, versions={"torch": "2.6.0a0+git"}), 8), ["replicas", "trainer", "zero"]),
-        (Site("slurm", 2, replace(NODE, versions={"torch": "2.5.1"}), 8), list(PARTS)),
+        (CheckSite("slurm", 2, NODE, 8), []),
+        (CheckSite("local", 1, NODE, 0), ["offload", "zero"]),
+        (CheckSite("local", 1, replace(NODE, has_cpu_events=False), 0), ["fsdp2", "offload", "zero"]),
+        (CheckSite("slurm", 1, NODE, 1), ["replicas"]),
+        (CheckSite("slurm", 1, NODE, 8, can_run_locally=False), ["replicas"]),
+        (CheckSite("slurm", 2, NODE, 8, has_lighthouse=False), ["replicas"]),
+        (CheckSite("slurm", 2, replace(NODE, versions={"torch": "2.6.0a0+git"}), 8), ["replicas", "trainer", "zero"]),
+        (CheckSite("slurm", 2, replace(NODE, versions={"torch": "2.5.1"}), 8), list(PARTS)),
     ],
 )
 def test_parts_that_cannot_run_are_skipped(site, skipped):
@@ -55,8 +55,8 @@ def test_parts_that_cannot_run_are_skipped(site, skipped):
 
 
 def test_gpu_that_shares_the_hosts_memory_is_asked_for_snapshots():
-    plan = parts.plan(PARTS["fsdp2"], Site("slurm", 2, replace(NODE, is_integrated=True), 4))
-    assert plan.store is Store.EVERY_STEP and "--keeper=snapshot" in plan.protected_options and plan.note
+    plan = parts.plan(PARTS["fsdp2"], CheckSite("slurm", 2, replace(NODE, is_integrated=True), 4))
+    assert plan.store is ExpectedStore.EVERY_STEP and "--keeper=snapshot" in plan.protected_options and plan.note
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_only_the_first_task_of_srun_runs_the_check():
 
 def check_with(folder, run, gpus=None):
     launcher = SimpleNamespace(python="python", run=run)
-    return TrainingCheck(Request(launcher, folder, is_in_job=False, gpus=gpus))
+    return TrainingCheck(CheckRequest(launcher, folder, is_in_job=False, gpus=gpus))
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,9 @@ def check_with(folder, run, gpus=None):
 )
 def test_all_gpus_of_the_job_must_be_seen(tmp_path, seen, allocated, requested, used):
     node = {"kind": "node", "versions": VERSIONS, "gpus": seen, "allocated_gpus": allocated}
-    check = check_with(tmp_path, lambda *_: launch.Outcome("", records=[launch.Record(0, 1, 0, node)]), requested)
+    check = check_with(
+        tmp_path, lambda *_: launch.ScriptOutcome("", records=[launch.ScriptRecord(0, 1, 0, node)]), requested
+    )
     if used is None:
         with pytest.raises(RunFailed, match=f"sees {seen} of 8 GPUs"):
             check.survey()
@@ -119,6 +121,6 @@ def test_run_that_does_not_stop_ends_the_check_and_keeps_its_folder(tmp_path):
         raise launch.StuckRun("it hangs")
 
     check = check_with(tmp_path, run)
-    results = list(check.results([PARTS["fsdp1"], PARTS["fsdp2"]], Site("local", 1, NODE, 2)))
+    results = list(check.results([PARTS["fsdp1"], PARTS["fsdp2"]], CheckSite("local", 1, NODE, 2)))
     assert [result.verdict for result in results] == ["failed", "skipped"]
     assert check.close() and check.folder.exists()

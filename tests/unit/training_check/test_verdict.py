@@ -6,11 +6,11 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.training_check import parts, report
-from slurm_ft.training_check.launch import Outcome, Record
+from slurm_ft.training_check.launch import ScriptOutcome, ScriptRecord
 from slurm_ft.training_check.verdict import Result, judge
 
-NODE = parts.Node({"torch": "2.13.0"}, gpus=2, is_fast=True)
-SITE = parts.Site("slurm", 1, NODE, gpus=2)
+NODE = parts.SurveyedNode({"torch": "2.13.0"}, gpus=2, is_fast=True)
+SITE = parts.CheckSite("slurm", 1, NODE, gpus=2)
 OFF = "snapshots are off: a snapshot failed (see keeper.log)"
 
 
@@ -22,18 +22,18 @@ def training(task, kills=(), lost=0, offset=0.0, buffers="b", stall=0.0, ranks=2
     for attempt, end in enumerate([*(step for step, _ in kills), task["steps"] + 1], start=1):
         for step in range(first, end):
             now += 0.2 + stall * (step % 5 == 0)
-            records.append(Record(0, attempt, 1, {"kind": "update", "step": step, "time": now}))
+            records.append(ScriptRecord(0, attempt, 1, {"kind": "update", "step": step, "time": now}))
         if end <= task["steps"]:
-            records.append(Record(0, attempt, 1, {"kind": "kill", "step": end, "time": now}))
+            records.append(ScriptRecord(0, attempt, 1, {"kind": "kill", "step": end, "time": now}))
         now += 2.8
         first = end - lost
     for rank in range(ranks):
         for step in (task["steps"] - 1, task["steps"]):
             value = step + offset * (rank == 1)
             weights = {"kind": "weights", "step": step, "sketch": [value] * 4, "digest": value, "buffers": buffers}
-            records.append(Record(0, attempt, rank, weights))
+            records.append(ScriptRecord(0, attempt, rank, weights))
     starts = [Event(0.0, Kind.RANKS_STARTED)] * (1 + len(kills))
-    return Outcome("", [*starts, *events], records)
+    return ScriptOutcome("", [*starts, *events], records)
 
 
 def judged(name, **protected):

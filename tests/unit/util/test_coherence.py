@@ -17,7 +17,7 @@ from slurm_ft.run_folder.event_log import EventLog, Follower
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
 from slurm_ft.train.adapters.checkpoint_files import is_written, written_step
-from slurm_ft.train.presets.journal import Journal, Start
+from slurm_ft.train.presets.journal import Journal, ProcessStart
 from slurm_ft.util import coherence, storage
 from slurm_ft.util.files import read_json, write_json
 from tests.histories import History, write_run
@@ -63,7 +63,7 @@ def test_follower_finds_a_new_event_log(tmp_path, hide):
 
 
 def test_preset_finds_another_nodes_journal(tmp_path, hide):
-    start = Start("1", "train.py", 2)
+    start = ProcessStart("1", "train.py", 2)
     Journal(str(tmp_path), "0").write(start)
     hide(tmp_path)
     journal = Journal(str(tmp_path), "0")

@@ -15,7 +15,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.train import last_save
 from slurm_ft.train.presets import files as preset_files
 from slurm_ft.train.presets.journal import Journal
-from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.world.processes import ProcessLog
 from slurm_ft.util import coherence, durable, private
@@ -74,7 +74,7 @@ def test_reader_declines_the_delegation(tmp_path, opens, name):
 def test_training_journal_is_not_delegated(tmp_path, opens):
     file = tmp_path / jit_files.TRAINING_NOTES
     file.write_text("corrupt")
-    Entry.read(tmp_path)
+    JournalEntry.read(tmp_path)
     assert opens[str(file)] is False
 
 

@@ -18,7 +18,7 @@ import zmq.auth
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire import channel
-from slurm_ft.wire.channel import MAX_MESSAGE_BYTES, Client, Server, make_keys
+from slurm_ft.wire.channel import MAX_MESSAGE_BYTES, ChannelClient, Server, make_keys
 from tests.waiting import until
 
 HOST = "127.0.0.1"
@@ -62,9 +62,9 @@ async def serving(paths: RunPaths, host: str = HOST) -> AsyncIterator[tuple[Serv
 
 
 @asynccontextmanager
-async def connecting(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[dict | None]]]:
+async def connecting(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[ChannelClient, list[dict | None]]]:
     """Yields a client and the list of messages that it receives."""
-    client = Client(paths, name)
+    client = ChannelClient(paths, name)
     inbox = []
 
     async def listen() -> None:
@@ -152,7 +152,7 @@ def test_client_connects_over_ipv6(paths):
 def test_client_notices_a_new_server(paths: RunPaths) -> None:
     async def scenario() -> None:
         async with serving(paths):
-            client = Client(paths, b"0.0")
+            client = ChannelClient(paths, b"0.0")
             await client.wait_connected()
         again = asyncio.ensure_future(client.wait_connected())
         async with serving(paths) as (_, inbox):
@@ -236,7 +236,7 @@ def test_oversized_handshake_is_refused(paths: RunPaths) -> None:
     run(scenario)
 
 
-async def send_until_received(client: Client, inbox: list[tuple[bytes, dict]]) -> None:
+async def send_until_received(client: ChannelClient, inbox: list[tuple[bytes, dict]]) -> None:
     """Sends heartbeats until one arrives. Messages sent while the server restarts can be lost."""
 
     def arrived() -> bool:
@@ -259,7 +259,7 @@ def test_restarted_server_reuses_its_port(paths: RunPaths) -> None:
 
 
 @asynccontextmanager
-async def orphaned_client(paths: RunPaths) -> AsyncIterator[tuple[Client, list[dict | None], str]]:
+async def orphaned_client(paths: RunPaths) -> AsyncIterator[tuple[ChannelClient, list[dict | None], str]]:
     """Yields a client whose server has closed after receiving its hello."""
     async with serving(paths) as (server, inbox):
         client_context = connecting(paths)
@@ -349,7 +349,7 @@ def test_malformed_messages_are_dropped(paths: RunPaths, packet: bytes) -> None:
 
 def test_receive_fails_before_a_controller_exists(paths: RunPaths) -> None:
     async def scenario() -> None:
-        client = Client(paths, b"0.0")
+        client = ChannelClient(paths, b"0.0")
         client.send({"type": "dropped"})
         with pytest.raises(ConnectionError, match="no controller yet"):
             await client.receive()
@@ -398,4 +398,4 @@ def test_unreadable_keys_raise_a_clear_error(paths: RunPaths, damage: str) -> No
     file = paths.secret / "agent.key_secret"
     file.unlink() if damage == "missing" else file.write_text("" if damage == "empty" else "x = 3\n")
     with pytest.raises(RunFolderError, match="keys cannot be read"):
-        Client(paths, b"0.0")
+        ChannelClient(paths, b"0.0")

@@ -9,7 +9,7 @@ from slurm_ft.controller.lighthouse import quorum_ids, server
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.train.replicas.fencing import step_of
-from slurm_ft.train.replicas.lighthouse import Status
+from slurm_ft.train.replicas.lighthouse import LighthouseStatus
 from slurm_ft.util.files import write_atomic
 from tests.virtual.kernel import sleep, this_process
 
@@ -178,7 +178,9 @@ def status(network, by_address):
     if not is_reachable or not runs(lighthouse.process):
         sleep(STATUS_TIMEOUT)
         return None
-    return Status(lighthouse.steps, {name: process.kernel.now - at for name, at in lighthouse.heartbeats.items()})
+    return LighthouseStatus(
+        lighthouse.steps, {name: process.kernel.now - at for name, at in lighthouse.heartbeats.items()}
+    )
 
 
 def runs(process):

@@ -18,7 +18,7 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.per_step import PerStep
-from slurm_ft.train.titan.save_agreement import Proposal
+from slurm_ft.train.titan.save_agreement import SaveProposal
 from slurm_ft.train.titan.sync import Contribution, SyncManager
 from tests.virtual.edges import nothing
 from tests.virtual.kernel import sleep, this_process
@@ -70,7 +70,7 @@ class Loop:
         manager.replicas = self.info.replicas
         manager.receive_in_place()
         loader = SimpleNamespace(state_dict=dict, load_state_dict=nothing, commit=nothing, plan=nothing)
-        contribution = Contribution(Outlook(1, 1, None), Proposal("", False, None), b"")
+        contribution = Contribution(Outlook(1, 1, None), SaveProposal("", False, None), b"")
         manager.attach([self.model], loader, CPU, lambda: contribution, manager.current_step)
 
     def current_step(self):

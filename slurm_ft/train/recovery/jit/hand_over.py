@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.jit.targets import KeeperLost, StorageTarget, Target, connect_keeper
+from slurm_ft.train.recovery.jit.targets import KeeperLost, PieceTarget, StorageTarget, connect_keeper
 from slurm_ft.train.runtime import keeper_request
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.util import procfs
@@ -110,10 +110,10 @@ class HandOver:
             self._save_segment(self._target(f"segment-{position}", size + self._headroom(size)), segment, count == 0)
         self._storage.finish()
 
-    def _target(self, part: str, size: int) -> Target:
+    def _target(self, part: str, size: int) -> PieceTarget:
         return self._keeper if self._keeper is not None and self._keeper.admits(part, size) else self._storage
 
-    def _save_segment(self, target: Target, segment: Sequence[str], is_own: bool) -> None:
+    def _save_segment(self, target: PieceTarget, segment: Sequence[str], is_own: bool) -> None:
         stripe = list(segment[self._ring.local_rank :: self._ring.local_ranks])
         rest = sorted(set(segment) - set(stripe))
         self._random.shuffle(rest)  # so that two survivors rarely take the same piece

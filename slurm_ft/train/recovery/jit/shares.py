@@ -16,12 +16,12 @@ import torch.distributed as dist
 from slurm_ft import env
 from slurm_ft.keeper.network import FAILURES
 from slurm_ft.keeper.remote import RemoteKeepers
-from slurm_ft.train.recovery.catalog import Locations
+from slurm_ft.train.recovery.catalog import PieceLocations
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.checksums import verify_checksum
 from slurm_ft.train.state.codec import dtype_of
-from slurm_ft.train.state.errors import InvalidState, Unavailable
+from slurm_ft.train.state.errors import InvalidState, StateUnavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout
@@ -68,10 +68,10 @@ class Cutter:
         return memoryview(buffer.numpy())
 
 
-class Reader:
+class PieceReader:
     """Reads the pieces of a checkpoint from this node's keeper, from another one, or else from storage."""
 
-    def __init__(self, locations: Locations, keepers: RemoteKeepers | None) -> None:
+    def __init__(self, locations: PieceLocations, keepers: RemoteKeepers | None) -> None:
         self.manifest = locations.manifest
         self._locations = locations
         self._keepers = keepers
@@ -92,7 +92,7 @@ class Reader:
         """Returns why `read` has failed in some rank. All ranks must call it."""
         if collectives.replica().any(self._has_found_damage):
             return InvalidState("one of its files is corrupt")
-        return Unavailable("one of its files is missing")
+        return StateUnavailable("one of its files is missing")
 
     def _copies(self, piece: str) -> Iterator[bytearray]:
         holders = self._locations.holders.get(piece, [])

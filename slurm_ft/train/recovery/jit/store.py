@@ -38,7 +38,7 @@ from slurm_ft.train.runtime.communication.exchange import ByteExchange
 from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
-from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
+from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
@@ -62,7 +62,7 @@ MAX_RECORD_BYTES = 256 << 20
 """The limit for the tensors in the record, which is read and broadcast as a whole."""
 
 
-class Commit(NamedTuple):
+class CommittedState(NamedTuple):
     """A state that is consistent once `captured` has arrived from the device.
 
     `exchange` is the number of the last exchange. `earlier` is the previous stage of the same step, in case hooks have
@@ -74,7 +74,7 @@ class Commit(NamedTuple):
     captured: Readback[rank_state.Captured]
     exchange: int
     buffers: dict[str, torch.Tensor]
-    earlier: Commit | None = None
+    earlier: CommittedState | None = None
     is_exchanged: bool = False
     """Whether that exchange has followed the commit, and so has each rank's state at it."""
 
@@ -123,7 +123,7 @@ class JitStore:
         self._turn = threading.Lock()  # one write at a time
         self._ticks: list[Callable[[], None]] = []  # of that write, and of those that wait for it
         self._last_exchange = 0  # none since the start or resume
-        self._commit: Commit | None = None
+        self._commit: CommittedState | None = None
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
         self._token = catalog.training.token
@@ -203,7 +203,7 @@ class JitStore:
             earlier = None
         elif earlier is not None and earlier.captured.has_arrived():
             earlier = earlier._replace(earlier=None)
-        self._commit = Commit(step, stage, captured, self._last_exchange, buffers, earlier)
+        self._commit = CommittedState(step, stage, captured, self._last_exchange, buffers, earlier)
         self.leave()
         if not self._has_checked_room:
             self._check_room()
@@ -222,7 +222,7 @@ class JitStore:
             self._last_exchange = self._send(self._commit.own)
             self._commit = self._commit._replace(exchange=self._last_exchange, earlier=None, is_exchanged=True)
 
-    def last_commit(self, check_weights: bool = False) -> Commit | None:
+    def last_commit(self, check_weights: bool = False) -> CommittedState | None:
         """With `check_weights`, returns None if the parameters have changed since."""
         commit = self._commit
         return None if commit is None or (check_weights and commit.sample != self._sample()) else commit
@@ -354,7 +354,7 @@ class JitStore:
         for tick in list(self._ticks):
             tick()
 
-    def _write(self, commit: Commit, tick: Callable[[], None], is_last: bool) -> int:
+    def _write(self, commit: CommittedState, tick: Callable[[], None], is_last: bool) -> int:
         sources = self._sources
         if digest(sources.signatures()) != self._digest:
             raise InvalidState("the model or the optimizer's parameter groups have changed since training started")
@@ -420,7 +420,7 @@ class JitStore:
     def _exchange_folder(self, number: int) -> str:
         return f"exchange-{self._token}-{number}"
 
-    def _check_unchanged(self, commit: Commit) -> None:
+    def _check_unchanged(self, commit: CommittedState) -> None:
         if self._passes_write or self._sample() != commit.sample:
             raise InvalidState(CHANGED_OUTSIDE)
 
@@ -431,8 +431,8 @@ class JitStore:
         group = collectives.replica()
         locations = group.broadcast(lambda: self.catalog.locate(checkpoint))
         if locations is None:
-            raise Unavailable("neither storage nor a keeper that answers has it")
-        reader = shares.Reader(locations, self.catalog.keepers)
+            raise StateUnavailable("neither storage nor a keeper that answers has it")
+        reader = shares.PieceReader(locations, self.catalog.keepers)
         data = group.broadcast(lambda: bytes(reader.read(reader.manifest.record) or b""))
         if not data:
             raise reader.failure()
@@ -468,7 +468,7 @@ class JitStore:
         self._state.restore(small_state)
         return checkpoint.stage
 
-    def _read_small_state(self, reader: shares.Reader, record: dict[str, Any]) -> rank_state.Items:
+    def _read_small_state(self, reader: shares.PieceReader, record: dict[str, Any]) -> rank_state.Items:
         """Returns this rank's. A collective, which raises InvalidState in all ranks or in none."""
         if "ranks" in record:  # format 1
             return dict(record["ranks"][self._rank])
@@ -492,7 +492,7 @@ class JitStore:
             order.replay(indexes)
 
 
-def _newest_arrived(commit: Commit | None, tick: Callable[[], None]) -> Commit | None:
+def _newest_arrived(commit: CommittedState | None, tick: Callable[[], None]) -> CommittedState | None:
     """Gives the device time to finish the update and each later stage. Returns the last one that it has finished."""
     if commit is None:
         return None

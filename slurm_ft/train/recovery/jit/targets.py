@@ -33,7 +33,7 @@ REPLY_TIMEOUT = 20.0
 """Seconds after which a keeper counts as frozen. The agent waits longer for a rank that makes no progress."""
 
 
-class Target(Protocol):
+class PieceTarget(Protocol):
     def has(self, piece: str) -> bool: ...
 
     def put(self, piece: str, data: memoryview) -> None: ...

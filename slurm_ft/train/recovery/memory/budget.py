@@ -16,7 +16,7 @@ SLOTS = 2
 """A rank's buffers on each node that holds its snapshots: the last one that is safe, and the next."""
 
 
-class Request(NamedTuple):
+class MemoryRequest(NamedTuple):
     """The bytes of one rank's snapshot, and the memory of its node."""
 
     host: str
@@ -24,25 +24,25 @@ class Request(NamedTuple):
     room: Room
 
 
-class Budget(NamedTuple):
+class MemoryBudget(NamedTuple):
     """`shortage` says why there are fewer copies than the run would keep. 0 copies means no snapshots."""
 
     copies: int
     shortage: str = ""
 
 
-def decide(requests: list[Request]) -> Budget:
+def decide(requests: list[MemoryRequest]) -> MemoryBudget:
     """Returns the most copies that take at most half of the free memory of every machine."""
     shortage = ""
     for copies in range(min(request.room.copies for request in requests), 0, -1):
         problem = _shortage(requests, copies)
         if not problem:
-            return Budget(copies, shortage)
+            return MemoryBudget(copies, shortage)
         shortage = problem
-    return Budget(0, shortage)
+    return MemoryBudget(0, shortage)
 
 
-def _shortage(requests: list[Request], copies: int) -> str:
+def _shortage(requests: list[MemoryRequest], copies: int) -> str:
     shares: Counter[str] = Counter()
     for request in requests:
         shares[request.host] += request.size

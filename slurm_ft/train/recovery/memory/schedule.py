@@ -4,8 +4,8 @@ Nobody can tell what a snapshot slows down: the update that waits for its copy t
 its link, or the data loader that shares its cores. But it can cost no more than its whole duration, until its copy has
 arrived. So by default, that duration sets the pause before the next one.
 
-The ranks decide at *meetings*, where they combine their `Status`. All decisions follow from that and from counts of
-steps, never from a rank's own clock. So they are equal in all ranks, including the step of the next meeting.
+The ranks decide at *meetings*, where they combine their `SnapshotStatus`. All decisions follow from that and from
+counts of steps, never from a rank's own clock. So they are equal in all ranks, including the step of the next meeting.
 
 Each ordinary checkpoint starts the pause again, and after two checkpoints without a snapshot the keepers free the
 memory. A restart in the same job keeps the measured duration. A first snapshot that is slower than assumed is measured
@@ -37,7 +37,7 @@ def are_equal(ranks: list[Fingerprints]) -> bool:
     return all(first.setdefault(key, value) == value for rank in ranks for key, value in rank.items())
 
 
-class Status(NamedTuple):
+class SnapshotStatus(NamedTuple):
     """What a rank, or all ranks, bring to a meeting. Times are in seconds.
 
     Attributes:
@@ -67,9 +67,9 @@ class Status(NamedTuple):
     copy_error: str = ""
 
     @staticmethod
-    def of_all(ranks: list[Status]) -> Status:
+    def of_all(ranks: list[SnapshotStatus]) -> SnapshotStatus:
         names = {rank.unconfirmed for rank in ranks}
-        return Status(
+        return SnapshotStatus(
             running=max((rank.running for rank in ranks if rank.running is not None), default=None),
             unconfirmed=names.pop() if len(names) == 1 else "",
             duration=max(rank.duration for rank in ranks),
@@ -83,7 +83,7 @@ class Status(NamedTuple):
         )
 
 
-class Schedule:
+class SnapshotSchedule:
     """With `every`, each multiple of it gets a snapshot, for which training waits if need be. Otherwise none waits."""
 
     def __init__(self, every: int | None) -> None:
@@ -106,7 +106,7 @@ class Schedule:
         self.duration = size / ASSUMED_BYTES_PER_SECOND if measured is None else measured
         self._best_case = self.duration
 
-    def measure(self, status: Status) -> None:
+    def measure(self, status: SnapshotStatus) -> None:
         """Follows the end of a snapshot. Without its copy, it only shows how long one takes at least."""
         if status.copy_error:
             self.duration = max(self.duration, status.duration)
@@ -126,7 +126,7 @@ class Schedule:
     def meet_next_step(self) -> None:
         self._next_meeting = self.commits + 1
 
-    def decide(self, step: int, status: Status) -> bool:
+    def decide(self, step: int, status: SnapshotStatus) -> bool:
         """Returns whether the commit of `step` takes a snapshot, and sets the next meeting."""
         if status.running is not None:
             self._meet_in(status.running / 2, status)
@@ -140,6 +140,6 @@ class Schedule:
         self._meet_in(remaining, status)
         return remaining <= 0
 
-    def _meet_in(self, seconds: float, status: Status) -> None:
+    def _meet_in(self, seconds: float, status: SnapshotStatus) -> None:
         steps = math.ceil(seconds / status.step_seconds) if status.step_seconds else 1
         self._next_meeting = self.commits + min(max(steps, 1), MAX_STEPS_BETWEEN_MEETINGS)

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Slots:
+class SnapshotSlots:
     """Only the training thread calls the methods. It reads the results while the other thread is not running.
 
     `training` names the training to the keepers, and `gpu` is this rank's, if it uses one.

@@ -31,11 +31,11 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import pending_checkpoint, room
 from slurm_ft.train.recovery.candidate import SNAPSHOT, Candidate
-from slurm_ft.train.recovery.journal import Training, current_attempt
+from slurm_ft.train.recovery.journal import JournaledTraining, current_attempt
 from slurm_ft.train.recovery.memory import budget, contents
 from slurm_ft.train.recovery.memory.contents import Contents, Loading
-from slurm_ft.train.recovery.memory.schedule import SUPERSEDING_CHECKPOINTS, Schedule, Status
-from slurm_ft.train.recovery.memory.snapshot_slots import Slots, record_capacity
+from slurm_ft.train.recovery.memory.schedule import SUPERSEDING_CHECKPOINTS, SnapshotSchedule, SnapshotStatus
+from slurm_ft.train.recovery.memory.snapshot_slots import SnapshotSlots, record_capacity
 from slurm_ft.train.recovery.memory.snapshots import Snapshot
 from slurm_ft.train.recovery.memory.statement import SnapshotStatement
 from slurm_ft.train.recovery.memory.store import candidate_of
@@ -59,7 +59,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Policy(NamedTuple):
+class SnapshotPolicy(NamedTuple):
     """How a training takes its snapshots.
 
     Attributes:
@@ -83,8 +83,8 @@ class SnapshotStore:
     def __init__(
         self,
         sources: TrainingState,
-        policy: Policy,
-        training: Training | None,
+        policy: SnapshotPolicy,
+        training: JournaledTraining | None,
         environ: Mapping[str, str],
         name: str,
         digest: str,
@@ -95,12 +95,12 @@ class SnapshotStore:
         self._training = training
         self._environ = environ
         self._digest = digest
-        self._schedule = Schedule(policy.every or (None if policy.can_meet else UNAGREED_INTERVAL))
+        self._schedule = SnapshotSchedule(policy.every or (None if policy.can_meet else UNAGREED_INTERVAL))
         self._statement = SnapshotStatement(owner, self._schedule.every)
         self._contents = Contents(sources)
         self._stored = StoredSnapshots(training, environ, name, digest)
         self._small_state: StepState | None = None
-        self._slots: Slots | None = None
+        self._slots: SnapshotSlots | None = None
         self._claimed: dict[Candidate, Snapshot] = {}
         self._error = ""
 
@@ -124,7 +124,7 @@ class SnapshotStore:
         self._is_on = True
         gpu = _gpu_of(self._sources)
         if client is not None:
-            self._slots = Slots(client, entry, self._stored.key, self._digest, gpu, reasons)
+            self._slots = SnapshotSlots(client, entry, self._stored.key, self._digest, gpu, reasons)
         if not self._policy.is_requested:
             pending_checkpoint.written.subscribe(self._note_checkpoint)
         if self._training is not None:
@@ -259,7 +259,7 @@ class SnapshotStore:
         elif self._slots is not None and is_extra:
             self._slots.wait_written()
             self._slots.finish(COPY_PATIENCE)
-        status = self._reduce(self._status(), Status.of_all)
+        status = self._reduce(self._status(), SnapshotStatus.of_all)
         if status.running is None:
             self._confirm(status)
         if status.error:
@@ -273,16 +273,16 @@ class SnapshotStore:
         else:
             self._statement.note_interval(schedule.pause + schedule.duration + status.step_seconds)
 
-    def _status(self) -> Status:
+    def _status(self) -> SnapshotStatus:
         slots = self._slots
         if slots is None:
-            return Status(error=self.error)
+            return SnapshotStatus(error=self.error)
         running = slots.running  # first, because the results are valid only once the thread has ended
         now = time.monotonic()
         commits = self._schedule.commits
         met_at, commits_then = self._met_at or (now, commits)
         self._met_at = now, commits
-        return Status(
+        return SnapshotStatus(
             running=running,
             unconfirmed="" if self.error or slots.is_torn else self._unconfirmed,
             duration=slots.duration,
@@ -295,7 +295,7 @@ class SnapshotStore:
             copy_error=slots.copy_error,
         )
 
-    def _confirm(self, status: Status) -> None:
+    def _confirm(self, status: SnapshotStatus) -> None:
         """Follows the end of all ranks' threads. A snapshot on one node never replaces one that is on two."""
         self._unconfirmed = ""
         if not status.unconfirmed or self._slots is None:
@@ -318,14 +318,14 @@ class SnapshotStore:
     def _allocate(self, may_wait: bool) -> bool:
         """Starts to allocate what fits in all ranks. Returns whether the memory is ready."""
         listed = self._contents.list()
-        request: budget.Request | str = self.error
+        request: budget.MemoryRequest | str = self.error
         record: dict[str, Any] = {}
         try:
             if self._slots is not None and not self.error:
                 record = self._capture()
                 host = self._environ.get(env.HOST, "")
                 head = Parts.of(listed.layout.to_bytes(), record_capacity(len(encode(record))), ring=1).data
-                request = budget.Request(host, head + listed.layout.bank_bytes, self._slots.room())
+                request = budget.MemoryRequest(host, head + listed.layout.bank_bytes, self._slots.room())
         except (OSError, KeeperRefused, UnsupportedValue) as error:
             request = self._error = str(error)
         granted = self._reduce(request, _decide_budget)
@@ -358,7 +358,7 @@ class SnapshotStore:
         if self._schedule.every == 1 and not self._policy.can_meet:
             self._slots.finish()  # then a rank that joins the next step's collectives has this step safe
 
-    def _start_snapshot(self, slots: Slots, step: int, small_state: dict[str, Any] | None = None) -> None:
+    def _start_snapshot(self, slots: SnapshotSlots, step: int, small_state: dict[str, Any] | None = None) -> None:
         started = time.monotonic()
         small_state = small_state or self._capture()
         listed = self._contents.list()
@@ -469,7 +469,7 @@ def _combine_starts(ranks: list[tuple[int, str, float | None]]) -> tuple[int, in
     return sum(sizes), max(sizes), max(obstacles), measurements[0]
 
 
-def _decide_budget(requests: list[budget.Request | str]) -> budget.Budget | str:
+def _decide_budget(requests: list[budget.MemoryRequest | str]) -> budget.MemoryBudget | str:
     """A rank that cannot ask its keeper gives the reason instead."""
     errors = [each for each in requests if isinstance(each, str)]
     return errors[0] if errors else budget.decide([each for each in requests if not isinstance(each, str)])

@@ -27,14 +27,14 @@ from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.recovery.candidate import JIT, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.recovery.memory.contents import Listed
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
 from slurm_ft.train.recovery.memory.snapshots import CHECKSUM_BYTES, Snapshot, merged
 from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.checksums import RunningChecksum
 from slurm_ft.train.state.codec import encode
-from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
+from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import MemoryLayout
@@ -52,7 +52,7 @@ class StoredSnapshots:
     A state without a journal, as with torchft, has no place in storage. Its copies are found through the registry.
     """
 
-    def __init__(self, training: Training | None, environ: Mapping[str, str], name: str, digest: str) -> None:
+    def __init__(self, training: JournaledTraining | None, environ: Mapping[str, str], name: str, digest: str) -> None:
         self._training = training
         self._digest = digest
         self._host = environ.get(env.HOST, "")
@@ -151,7 +151,7 @@ class StoredSnapshots:
 
     def read(self, candidate: Candidate) -> tuple[Snapshot, str]:
         """Returns this rank's piece and its source. Raises InvalidState if no copy of it is usable."""
-        error: InvalidState = Unavailable("one of its files is missing")
+        error: InvalidState = StateUnavailable("one of its files is missing")
         for memory, source in self._copies(candidate):
             try:
                 return self._verified(memory), source

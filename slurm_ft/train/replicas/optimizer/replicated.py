@@ -43,7 +43,7 @@ from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
-from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
+from slurm_ft.train.replicas.optimizer.sync_step import StepPhase, SyncStep
 from slurm_ft.train.runtime import managers
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.communication.address import own_address, state_address
@@ -151,7 +151,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self._check_outside_loader("step")
         if not self.sync.is_concluded:
             self.sync.average()
-        committed = self.sync.phase is Phase.COMMITTED
+        committed = self.sync.phase is StepPhase.COMMITTED
         if self.sync.applies:
             self.sync.check_averaged()
             self.optim.step()

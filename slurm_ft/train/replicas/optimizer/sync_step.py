@@ -50,7 +50,7 @@ OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
 
 
-class Phase(enum.Enum):
+class StepPhase(enum.Enum):
     """Where a rank is in the current training step."""
 
     COMPUTING = enum.auto()
@@ -72,7 +72,7 @@ class Trust(enum.Enum):
     """That comparison has failed, so it must be healed again."""
 
 
-class NonFinite(enum.IntEnum):
+class NonFiniteSource(enum.IntEnum):
     """Where the last vote found a non-finite gradient that no loss scale explains. Each implies those before it."""
 
     NOWHERE = 0
@@ -123,8 +123,8 @@ class SyncStep:
         self._view = ManagerView(manager)
         self.ddp = DataParallelRanks(state.model)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
-        self.phase = Phase.COMPUTING
-        self.nonfinite = NonFinite.NOWHERE
+        self.phase = StepPhase.COMPUTING
+        self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
         self.steady = False
         self.jumped = False
@@ -161,7 +161,7 @@ class SyncStep:
     @property
     def is_concluded(self) -> bool:
         """Whether the gradients of this step are final, and only the optimizer's step is missing."""
-        return self.phase in (Phase.COMMITTED, Phase.FAILED)
+        return self.phase in (StepPhase.COMMITTED, StepPhase.FAILED)
 
     def active_preview(self) -> Preview | None:
         """Returns the preview while it is ahead of this rank's state. Loading a checkpoint may overtake it."""
@@ -219,7 +219,7 @@ class SyncStep:
 
     def expect_backward(self, last: bool = True) -> None:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
-        may_be_steady = self._committed_in is not None and self.phase is not Phase.REQUESTED
+        may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
         overlaps = self._can_overlap and self._commits >= self._overlap_from
         self._reducer.watch(self._may_launch if last and may_be_steady and overlaps else None)
 
@@ -235,11 +235,11 @@ class SyncStep:
         return future.done() and future.exception() is None and self._is_steady()
 
     def _request(self) -> None:
-        if self.phase is Phase.REQUESTED:
+        if self.phase is StepPhase.REQUESTED:
             return
         self.state.loaders.verify()  # before this replica can become a donor, or add to an average
         self._step = self.current_step()
-        self.phase = Phase.REQUESTED
+        self.phase = StepPhase.REQUESTED
         self._last_request = _Request()
         # From the request on, a peer may heal from this rank. It must get the true state of the last commit.
         if self.preview:
@@ -268,7 +268,7 @@ class SyncStep:
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0
-        self.nonfinite = NonFinite.NOWHERE
+        self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
         valid = self.steady or self._enter_new_quorum()
         self._reducer.track(self.state.optimized(), reset=not self.steady)
@@ -402,7 +402,7 @@ class SyncStep:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
             is_own = self._rows[self.member[0]].nonfinite
-            self.nonfinite = NonFinite.IN_REPLICA if is_own else NonFinite.IN_QUORUM
+            self.nonfinite = NonFiniteSource.IN_REPLICA if is_own else NonFiniteSource.IN_QUORUM
             self.manager.reject("a replica has a non-finite gradient")
 
     def exchange(self, attachment: bytes) -> list[bytes]:
@@ -418,7 +418,7 @@ class SyncStep:
     def vote(self) -> bool:
         """Returns whether the step commits. If so, the gradients are now the average; if not, they are unchanged."""
         committed = bool(self.manager.should_commit())
-        self.phase = Phase.COMPUTING
+        self.phase = StepPhase.COMPUTING
         self._committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
         self._writers = None
@@ -441,8 +441,8 @@ class SyncStep:
 
     def _after_failed_vote(self) -> None:
         """Makes the ranks agree on the cause, which each has seen only for its own shards."""
-        was_rejected = self.nonfinite >= NonFinite.IN_QUORUM
-        seen_here = self.nonfinite >= NonFinite.IN_REPLICA
+        was_rejected = self.nonfinite >= NonFiniteSource.IN_QUORUM
+        seen_here = self.nonfinite >= NonFiniteSource.IN_REPLICA
         began_here = not all_finite(self.ddp.own_extremes)  # known only for DDP over several nodes
         is_damaged = was_rejected and not all_finite(self.state.weights(), allow_inf=True)
         is_stale = self._trust is Trust.STALE
@@ -454,10 +454,10 @@ class SyncStep:
         if needs_heal:  # without its lineage, this state counts as older than the peers' (fencing.py)
             self.manager.load_state_dict(self.manager.state_dict())
         if not seen:
-            self.nonfinite = NonFinite.IN_QUORUM if rejected else NonFinite.NOWHERE
+            self.nonfinite = NonFiniteSource.IN_QUORUM if rejected else NonFiniteSource.NOWHERE
             return
         is_culprit = began_here if located else seen_here
-        self.nonfinite = NonFinite.IN_RANK if is_culprit else NonFinite.IN_REPLICA
+        self.nonfinite = NonFiniteSource.IN_RANK if is_culprit else NonFiniteSource.IN_REPLICA
         if is_culprit:
             warn_nonfinite(self._step)
         self._nonfinite_steps.extend(self._step)
@@ -467,7 +467,7 @@ class SyncStep:
 
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
-        self.phase = Phase.COMMITTED if committed else Phase.FAILED
+        self.phase = StepPhase.COMMITTED if committed else StepPhase.FAILED
         self.missed_end.skip_to_end(self.state.extra.values())
         self.state.end_step(committed)
         self.missed_end.rewind_schedulers()
@@ -484,11 +484,11 @@ class SyncStep:
         self.reduce(valid, len(attachment))
         attachments = self.exchange(attachment)
         committed = self.vote()
-        if self.nonfinite is NonFinite.IN_RANK:
+        if self.nonfinite is NonFiniteSource.IN_RANK:
             self.report_nonfinite()
         if self.stream:
             was_trained = committed and valid
-            is_bad_batch = self.nonfinite >= NonFinite.IN_REPLICA  # reading it again would fail again
+            is_bad_batch = self.nonfinite >= NonFiniteSource.IN_REPLICA  # reading it again would fail again
             self.stream.end_step(attachments if committed else [], rewind=not (was_trained or is_bad_batch))
         self.conclude(committed)
 
@@ -500,11 +500,11 @@ class SyncStep:
 
     def finish(self) -> None:
         """Ends the step after the optimizer has applied it, or the script has skipped that."""
-        if self.phase is Phase.COMMITTED:
+        if self.phase is StepPhase.COMMITTED:
             self.manager.offer_state(self._summary)
         if not self.applies:
             self.clear_gradients()
-        self.phase = Phase.COMPUTING
+        self.phase = StepPhase.COMPUTING
         self._step = None
         self.jumped = False
         self.unscaled = False

@@ -23,7 +23,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.run_folder import preserved
-from slurm_ft.run_folder.preserved import STARTED_OVER, Link
+from slurm_ft.run_folder.preserved import STARTED_OVER, PreservedFile
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import attachment, refusal
@@ -61,14 +61,16 @@ class CheckpointGuard:
         self._written: dict[str, int] = {}  # the steps at which each path was last recorded
         self._other_files: dict[str, bool] = {}  # those written last, and whether they are recorded
         self._folders: set[str] = set()  # of the recorded checkpoints
-        self._opened: Link | None = None
+        self._opened: PreservedFile | None = None
         self._has_resumed = False
         self._may_have_resumed = False  # it has read an earlier file, which may be its state or a configuration
         self._is_checkpointable = False
         self._must_resume = False
-        self._guarded: dict[tuple[int, int], Link] = {}
-        self._resume_points: set[Link] = set()
-        self._known_checkpoints: set[Link] = set()  # unlike a file that is merely rewritten, which may be a log
+        self._guarded: dict[tuple[int, int], PreservedFile] = {}
+        self._resume_points: set[PreservedFile] = set()
+        self._known_checkpoints: set[PreservedFile] = (
+            set()
+        )  # unlike a file that is merely rewritten, which may be a log
         self._undecided: preserved.Series | None = None
         self._undecided_steps = 0
         for series in preserved.all_series(run, replica):
@@ -204,10 +206,10 @@ class CheckpointGuard:
 
     # What the hooks do
 
-    def _link_of(self, status: os.stat_result) -> Link | None:
+    def _link_of(self, status: os.stat_result) -> PreservedFile | None:
         return self._guarded.get((status.st_ino, status.st_mtime_ns))
 
-    def _source_of(self, path: str) -> Link | None:
+    def _source_of(self, path: str) -> PreservedFile | None:
         """Like `_link_of`, but also recognizes a preserved checkpoint that the user has copied back."""
         status = os.stat(path)
         link = self._link_of(status)
@@ -273,7 +275,7 @@ class CheckpointGuard:
         elif not link.is_linked and self._move(link, path):
             Path(path).touch(stat.S_IMODE(status.st_mode))
 
-    def _move(self, link: Link, path: str) -> bool:
+    def _move(self, link: PreservedFile, path: str) -> bool:
         if not any(link in series.links() for series in preserved.all_series(self._run, self._replica)):
             return False  # some rank has resumed
         try:
@@ -310,7 +312,7 @@ class CheckpointGuard:
                 self._report(f"{STARTED_OVER}{self._replica}", warning)
 
 
-def resume_points(links: list[Link]) -> list[Link]:
+def resume_points(links: list[PreservedFile]) -> list[PreservedFile]:
     """Returns the files that hold the training's state, the most advanced last."""
     min_steps = MIN_STEP_SHARE * preserved.steps_of(links)
     recent = [link for link in links if link.steps is not None and link.steps >= min_steps]
@@ -343,7 +345,7 @@ def _describe_rewritten_files(series: preserved.Series) -> str:
     )
 
 
-def _is_known_checkpoint(link: Link) -> bool:
+def _is_known_checkpoint(link: PreservedFile) -> bool:
     return link.steps is not None and (link.steps > 0 or is_checkpoint_name(link.path))
 
 

@@ -37,7 +37,7 @@ class Content(IntEnum):
     STATE = 3  # an optimizer, together with more
 
 
-class Save(NamedTuple):
+class OwnSave(NamedTuple):
     """A checkpoint's most telling file, and the optimizer steps of this process before it."""
 
     path: str
@@ -136,14 +136,14 @@ class SaveWatcher:
 
     def __init__(
         self,
-        on_save: Callable[[Save], None],
+        on_save: Callable[[OwnSave], None],
         is_wanted: Callable[[], bool] = lambda: True,
         is_expected: Callable[[str], bool] = lambda path: False,
     ) -> None:
         self._on_save = on_save
         self._is_wanted = is_wanted
         self._is_expected = is_expected
-        self._pending: dict[str, Save] = {}
+        self._pending: dict[str, OwnSave] = {}
         self._buffered = Content.OTHER  # what the script has saved to memory, and may write to a file next
         self._steps = 0
 
@@ -165,7 +165,7 @@ class SaveWatcher:
             with contextlib.suppress(OSError):  # the working directory may be gone
                 self._on_save(max(saves, key=self._relevance))
 
-    def _relevance(self, save: Save) -> tuple[Content, bool, bool]:
+    def _relevance(self, save: OwnSave) -> tuple[Content, bool, bool]:
         """A restart is to load the last checkpoint, and not the best."""
         return save.content, self._is_expected(save.path), not save.is_best
 
@@ -186,7 +186,7 @@ class SaveWatcher:
     def _add(self, path: str, content: Content) -> None:
         if content:
             path = os.path.abspath(path)
-            self._pending[path] = Save(path, content, self._steps)
+            self._pending[path] = OwnSave(path, content, self._steps)
 
     def before_rename(self, source: str, target: str) -> None:
         self.before_write(target, 0)

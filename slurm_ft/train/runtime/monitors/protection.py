@@ -91,7 +91,7 @@ class Reporter:
         """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
         checkpoints."""
         self.has_resumed = False
-        self._save: own_saves.Save | None = None  # the first of its kind
+        self._save: own_saves.OwnSave | None = None  # the first of its kind
         self._restart_count()
 
     def _restart_count(self) -> None:
@@ -121,7 +121,7 @@ class Reporter:
             self._restart_count()
             self._is_current = False
 
-    def on_save(self, save: own_saves.Save) -> None:
+    def on_save(self, save: own_saves.OwnSave) -> None:
         """Follows a checkpoint that the script has written by itself."""
         is_news = self._save is None or (save.has_optimizer and not self._save.has_optimizer)
         if is_news and not self.has_front_end:

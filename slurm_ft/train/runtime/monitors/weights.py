@@ -45,7 +45,7 @@ STEPS = 3
 """Training steps after which the program counts as training. torch takes one itself to initialize state."""
 
 
-class Vote(NamedTuple):
+class CommittedStep(NamedTuple):
     """A committed sync step."""
 
     quorum_id: int
@@ -141,7 +141,7 @@ class WeightMonitor(logging.Handler):
         self._loads = loads
         self._ranks = int(os.environ.get("WORLD_SIZE", "1"))
         self._training = False
-        self._vote: Vote | None = None
+        self._vote: CommittedStep | None = None
         self._enabled = True
         self._schedule = SamplingSchedule()
         self._signs: Any = None
@@ -153,7 +153,7 @@ class WeightMonitor(logging.Handler):
         self._vote = None
         with contextlib.suppress(KeyError, TypeError, ValueError):
             if fields["commit_result"]:
-                self._vote = Vote(int(fields["quorum_id"]), int(fields["step"]))
+                self._vote = CommittedStep(int(fields["quorum_id"]), int(fields["step"]))
 
     def watch(self) -> None:
         observer.before_update.subscribe(self.before_update)
@@ -179,7 +179,7 @@ class WeightMonitor(logging.Handler):
             self._enabled = False
             self._pending = None
 
-    def _sample(self, vote: Vote, parameters: Sequence[Any]) -> None:
+    def _sample(self, vote: CommittedStep, parameters: Sequence[Any]) -> None:
         began = time.thread_time()  # CPU time, so that other load on the node does not count
         local = [p.to_local() if hasattr(p, "to_local") else p for p in parameters]
         device = next(tensor.device for tensor in local if tensor.numel())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import exits
 from slurm_ft.train.runtime import attachment, progress
 from slurm_ft.train.runtime.stopping import nccl_errors
@@ -16,8 +16,8 @@ EXIT_GRACE = 30.0
 TRACEBACK_GRACE = 0.2
 """Seconds for printing the traceback, if the other ranks are needed for a just-in-time checkpoint."""
 
-succeeded: Event[Callable[[], None]] = Event()
-crashed: Event[Callable[[], None]] = Event()
+succeeded: Publisher[Callable[[], None]] = Publisher()
+crashed: Publisher[Callable[[], None]] = Publisher()
 """Its subscribers start just-in-time checkpoints."""
 _errors: list[BaseException] = []
 """Python frees a SystemExit before it waits for threads. An adapter's state lives only as long as its cause does."""

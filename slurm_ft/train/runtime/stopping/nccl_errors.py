@@ -24,7 +24,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from slurm_ft.train.events import Event
+from slurm_ft.train.events import Publisher
 from slurm_ft.train.notices import log_warning, warn
 from slurm_ft.train.patches import process_groups
 from slurm_ft.train.patches.versions import has_old_torch
@@ -38,7 +38,7 @@ TORCH_HANDLES_ERRORS = (
     "checkpoint; torch 2.7 and newer do"
 )
 
-failed: Event[Callable[[], None]] = Event()
+failed: Publisher[Callable[[], None]] = Publisher()
 """Its subscribers save the rank's state before it ends. They may take any time."""
 
 _watched: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -148,7 +148,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
                 yield tokens, piece.follows
                 self._position = Position(epoch, key, self._position.piece + 1, previous=tokens[-1] if tokens else None)
 
-    def _read(self, block: Block, salt: str | None) -> Iterator[records.Piece]:
+    def _read(self, block: Block, salt: str | None) -> Iterator[records.DocumentPiece]:
         try:
             for piece in records.read(block, self._config.column, salt, self._skip):
                 self._pieces_read += 1
@@ -166,7 +166,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         logger.warning("skipped %s", bad.message)
         warn("bad_record", f"skipped {bad.message}; the ranks' logs name any further bad records")
 
-    def _encode(self, piece: records.Piece) -> list[int]:
+    def _encode(self, piece: records.DocumentPiece) -> list[int]:
         tokens: list[int] = self._tokenizer.encode(piece.text, add_bos=piece.starts, add_eos=piece.ends)
         if not piece.starts and tokens[:1] == self._forced[:1]:
             del tokens[:1]

@@ -44,7 +44,7 @@ TEXT_CUT_BYTES = 256
 JSON_HINT = 'each line must be one JSON object, such as {"text": "..."}'
 
 
-class Piece(NamedTuple):
+class DocumentPiece(NamedTuple):
     """A part of a document: whether it `starts` or `ends` it, and whether it directly `follows` the previous piece."""
 
     text: str
@@ -53,7 +53,7 @@ class Piece(NamedTuple):
     follows: bool
 
 
-def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecord], None]) -> Iterator[Piece]:
+def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecord], None]) -> Iterator[DocumentPiece]:
     """Yields a rank's pieces of a block, shuffled unless `salt` is None. Raises UsageError for a damaged file."""
     if block.file.kind == "text":
         with naming_damage(block.file):
@@ -64,7 +64,7 @@ def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecor
         start = 0
         while start < len(text):
             end = _piece_end(text, start)
-            yield Piece(text[start:end], starts=start == 0, ends=end == len(text), follows=start > 0)
+            yield DocumentPiece(text[start:end], starts=start == 0, ends=end == len(text), follows=start > 0)
             start = end
 
 
@@ -199,7 +199,7 @@ def _piece_end(text: str, start: int) -> int:
     return word.end() if word else limit
 
 
-def _text_pieces(block: Block, on_bad: Callable[[BadRecord], None]) -> Iterator[Piece]:
+def _text_pieces(block: Block, on_bad: Callable[[BadRecord], None]) -> Iterator[DocumentPiece]:
     ends_file = block.start is None or _boundary(block.file, block.start + block.size) == block.file.size
     index = 0
     line = 0
@@ -215,7 +215,9 @@ def _text_pieces(block: Block, on_bad: Callable[[BadRecord], None]) -> Iterator[
                 on_bad(BadRecord(f"{place}: the text is not valid UTF-8", "save the file as UTF-8"))
             is_taken = block.takes(index) and not invalid
             if is_taken:
-                yield Piece(text, starts=not index and not block.start, ends=ends_file and not rest, follows=follows)
+                yield DocumentPiece(
+                    text, starts=not index and not block.start, ends=ends_file and not rest, follows=follows
+                )
             follows = is_taken
             index += 1
             line += text.count("\n")

@@ -18,7 +18,7 @@ from slurm_ft.train.recovery.memory.pinning import host_buffer
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
-from slurm_ft.train.replicas.sync_state import Phase, SyncState
+from slurm_ft.train.replicas.sync_state import SyncPhase, SyncState
 from slurm_ft.train.state.codec import serialize
 from slurm_ft.train.state.tensor_bytes import is_plain
 from slurm_ft.util.capacity import available_memory
@@ -95,7 +95,7 @@ class Provider:
             self._requested[training_steps] = now
         try:
             manager = self._owner
-            has_begun = self._training_steps > 0 or manager.sync_step_state.phase is not Phase.STARTED
+            has_begun = self._training_steps > 0 or manager.sync_step_state.phase is not SyncPhase.STARTED
             waiting_since = survivors.waiting_since()
             status = PeerStatus(
                 replica=self._directory.replica,

@@ -8,6 +8,6 @@ long as the state has the same layout.
 
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.healing.transport.receiver import Fetch
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, transport_key
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused, TransportError, transport_key
 
-__all__ = ["Fetch", "PeerGone", "PeerTransport", "Refused", "TransportError", "transport_key"]
+__all__ = ["Fetch", "PeerGone", "PeerRefused", "PeerTransport", "TransportError", "transport_key"]

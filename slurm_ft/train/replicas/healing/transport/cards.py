@@ -23,7 +23,7 @@ ASSUMED_SPEED = 10_000.0
 """Mbit/s of a card whose driver reports no speed, so that it does not lose to a management port."""
 
 
-class Peer(NamedTuple):
+class PeerAddresses(NamedTuple):
     """Where a rank listens. `host` is its default address, which needs none of the `cards`."""
 
     host: str
@@ -35,7 +35,7 @@ class Peer(NamedTuple):
         return f"{SCHEME}://{url_host(self.host)}:{self.port}?{cards}".removesuffix("?")
 
     @classmethod
-    def parse(cls, url: str) -> Peer:
+    def parse(cls, url: str) -> PeerAddresses:
         """Reads the result of `url()`. Raises TransportError for anything else."""
         address, _, query = url.partition("?")
         scheme, _, rest = address.partition("://")
@@ -98,7 +98,7 @@ def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> 
     return ordered[:share], ordered[share:]
 
 
-def counterpart(card: Interface, cards: Sequence[Interface], peer: Peer) -> Interface | None:
+def counterpart(card: Interface, cards: Sequence[Interface], peer: PeerAddresses) -> Interface | None:
     """Returns the peer's card on the same rail as one of this node's `cards`: by subnet, name, and then position."""
     in_subnet = sorted(other for other in peer.cards if other.subnet == card.subnet)
     namesake = next((other for other in in_subnet or peer.cards if other.name == card.name), None)

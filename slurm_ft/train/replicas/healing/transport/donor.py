@@ -14,8 +14,8 @@ from typing import Any
 
 from slurm_ft.native.errors import NativeError
 from slurm_ft.train.replicas.healing.transport import wire
-from slurm_ft.train.replicas.healing.transport.fabric import Sender, Target
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
+from slurm_ft.train.replicas.healing.transport.fabric import RemoteTarget, Sender
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused, TransportError, digest
 from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton
 
@@ -176,7 +176,7 @@ class Donor:
                     with self._changed:
                         self._unauthenticated -= 1
                 self._handle_request(connection, request)
-            except (Refused, IndexError) as error:
+            except (PeerRefused, IndexError) as error:
                 logger.warning("rejected a peer: %s", error)
             except (TransportError, TimeoutError, OSError) as error:
                 logger.debug("a peer's connection ended: %s", error)
@@ -191,7 +191,7 @@ class Donor:
             step = int(request["step"])
             seconds = float(request["seconds"])
         except (KeyError, TypeError, ValueError):
-            raise Refused(f"malformed request: {str(request)[:100]}") from None
+            raise PeerRefused(f"malformed request: {str(request)[:100]}") from None
         served = self._wait_for_state(connection, str(request.get("offer", "")), step, min(seconds, self._timeout))
         if not isinstance(served, ServedState):
             connection.send_message({"ok": False, "why": served})
@@ -223,7 +223,7 @@ class Donor:
             return served
 
     def _send_chunks(self, connection: wire.Connection, served: ServedState) -> None:
-        target: Target | None = None
+        target: RemoteTarget | None = None
         while True:
             try:
                 chunk, receiver_checksum = wire.GET.unpack(connection.receive(wire.GET.size))
@@ -244,14 +244,14 @@ class Donor:
                 size = sum(map(len, buffers))
                 connection.send([wire.CHUNK.pack(wire.SENT, size, checksum), *buffers])
 
-    def _connect_fabric(self, invitation: dict[str, Any], served: ServedState) -> Target | None:
+    def _connect_fabric(self, invitation: dict[str, Any], served: ServedState) -> RemoteTarget | None:
         try:
             return served.sender(str(invitation.get("provider")), self._host).connect(invitation)
         except NativeError as error:
             logger.warning("cannot use libfabric; sending the state over TCP: %s", error)
             return None
 
-    def _put(self, target: Target, chunk: int) -> bool:
+    def _put(self, target: RemoteTarget, chunk: int) -> bool:
         try:
             target.put(chunk, self._stall / 2)  # leaves time to fall back to TCP before the receiver gives up
         except NativeError as error:

@@ -30,7 +30,7 @@ from slurm_ft.native.errors import NativeError, TimedOut, Unavailable
 from slurm_ft.native.fabric import RDMA_PROVIDERS, Port, WriteSegment
 from slurm_ft.node.topology import nearest_cards
 from slurm_ft.train import notices
-from slurm_ft.train.replicas.healing.transport.wire import Refused, TransportError
+from slurm_ft.train.replicas.healing.transport.wire import PeerRefused, TransportError
 from slurm_ft.train.runtime.gpu import bus_id
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
 
@@ -169,24 +169,24 @@ class Sender:
         self._data = data
         self.provider = provider
 
-    def connect(self, invitation: Mapping[str, Any]) -> Target:
-        """Connects to a receiver. Raises Refused if its invitation is malformed, and NativeError if it is
+    def connect(self, invitation: Mapping[str, Any]) -> RemoteTarget:
+        """Connects to a receiver. Raises PeerRefused if its invitation is malformed, and NativeError if it is
         unreachable."""
         try:
             address = base64.b64decode(invitation["address"])
             places = [None if place is None else _parse_place(place) for place in invitation["places"]]
             slots = [_parse_place(slot) for slot in invitation.get("slots", [])]
         except (KeyError, TypeError, ValueError):
-            raise Refused("the receiver's memory description is malformed") from None
+            raise PeerRefused("the receiver's memory description is malformed") from None
         if len(places) != len(self._data.memory):
-            raise Refused(f"the receiver has {len(places)} tensors, but the state has {len(self._data.memory)}")
+            raise PeerRefused(f"the receiver has {len(places)} tensors, but the state has {len(self._data.memory)}")
         if None in places and not slots:
             raise Unavailable("the receiver has registered neither its GPU memory nor host buffers")
         stage = None
         if self._is_staged:
             stage = _host_buffers(self._port, self._data, 1)
             self._port.lend(stage.data_ptr(), stage.nbytes)
-        return Target(self._port, self._port.connect(address), self._data, places, itertools.cycle(slots), stage)
+        return RemoteTarget(self._port, self._port.connect(address), self._data, places, itertools.cycle(slots), stage)
 
     def close(self) -> None:
         try:
@@ -201,7 +201,7 @@ def _parse_place(place: Any) -> Place:
 
 
 @dataclass
-class Target:
+class RemoteTarget:
     """The donor's handle to a receiver's exposed memory, for one connection."""
 
     port: Port

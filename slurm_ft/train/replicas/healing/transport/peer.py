@@ -19,7 +19,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.node.interfaces import Interface, usable_interfaces
 from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport import pickled
-from slurm_ft.train.replicas.healing.transport.cards import Peer, allowed_cards, divide
+from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
 from slurm_ft.train.replicas.healing.transport.receiver import Fetch, PartialState
@@ -45,7 +45,7 @@ class _Totals:
     bytes: int = 0
     put: int = 0
     seconds: float = 0.0
-    sources: set[tuple[Peer, Route]] = field(default_factory=set)
+    sources: set[tuple[PeerAddresses, Route]] = field(default_factory=set)
 
 
 class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
@@ -135,7 +135,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def metadata(self) -> str:
         """Returns the address that receivers pass to `recv_checkpoint`."""
-        return Peer(self._node, self._donor.port, tuple(self._cards)).url()
+        return PeerAddresses(self._node, self._donor.port, tuple(self._cards)).url()
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
         """Serves a state until `disallow_checkpoint`. Its tensors are read in place and must not change until then.
@@ -199,7 +199,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
         began = time.monotonic()
-        lanes = self._lanes([Peer.parse(donor) for donor in donors])
+        lanes = self._lanes([PeerAddresses.parse(donor) for donor in donors])
         expose = functools.partial(expose_memory, self._backend, self._node)
         fetch = Fetch(lanes, request, began + wait, self.stall, self._partial, expose, self.is_aborted)
         self._running = fetch
@@ -218,7 +218,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             self._totals.seconds += time.monotonic() - began
             self._totals.sources |= fetch.sources
 
-    def _lanes(self, donors: Sequence[Peer]) -> list[Lane]:
+    def _lanes(self, donors: Sequence[PeerAddresses]) -> list[Lane]:
         """Returns the same number of lanes for each donor on each of this rank's cards."""
         rank = int(os.environ.get("LOCAL_RANK") or 0)
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
@@ -227,7 +227,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         pairs = [(donor, cards) for cards in orders for donor in donors]
         return [self._lane(*pair) for pair in pairs * math.ceil(max(self._connections, 1) / len(pairs))]
 
-    def _lane(self, peer: Peer, cards: Sequence[Interface]) -> Lane:
+    def _lane(self, peer: PeerAddresses, cards: Sequence[Interface]) -> Lane:
         return Lane(peer, routes_over(cards, peer), self._key, self._avoided)
 
     def _report(self, paused: float) -> None:
@@ -291,7 +291,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def query(self, peer: str, request: dict[str, Any]) -> dict[str, Any]:
         """Sends a request to the peer with this `metadata()`, and returns its response."""
-        lane = self._lane(Peer.parse(peer), self._cards)
+        lane = self._lane(PeerAddresses.parse(peer), self._cards)
         lane.prefer_default()
         connection, response = lane.request({"query": request}, time.monotonic() + self.stall, QUERY_SECONDS)
         connection.close()

@@ -18,10 +18,10 @@ from math import inf
 from typing import Any
 
 from slurm_ft.train.replicas.healing.transport import wire
-from slurm_ft.train.replicas.healing.transport.cards import Peer
+from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses
 from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
 from slurm_ft.train.replicas.healing.transport.routes import Lane, Route
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused, TransportError, digest
 from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton, unflatten
 
@@ -82,7 +82,7 @@ class Fetch:
     ) -> None:
         self._lanes = lanes
         self._request = request
-        self.sources: set[tuple[Peer, Route]] = set()
+        self.sources: set[tuple[PeerAddresses, Route]] = set()
         """The donors that have delivered chunks, each with the routes that they took."""
         self.started = False
         self._ending = False  # the first donor is done, so an optional one is no longer waited for
@@ -103,7 +103,7 @@ class Fetch:
         self._missing: deque[int] = deque()
         self._checksums: dict[int, bytes] = {}
         self._failure: Exception | None = None
-        self._refusal: Refused | None = None
+        self._refusal: PeerRefused | None = None
 
     def _connect(self, lane: Lane, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
         """Only the `first` connection gets the skeleton, and waits for the donor to reach the step."""
@@ -113,12 +113,12 @@ class Fetch:
         connection, response = lane.request(request, deadline, self._stall, lambda: first and self._awaits_step())
         if not response.get("ok"):
             connection.close()
-            raise Refused(str(response.get("why", "the donor refused")))
+            raise PeerRefused(str(response.get("why", "the donor refused")))
         return connection, response
 
     def _awaits_step(self) -> bool:
         if self._is_aborted():  # the donor will not serve this quorum, and may be waiting for this rank in the next
-            raise Refused("the sync step has failed before the donor sent its state")
+            raise PeerRefused("the sync step has failed before the donor sent its state")
         return time.monotonic() < self._deadline
 
     def run(self, own: Any, trusted: bool = False) -> Any:
@@ -182,7 +182,7 @@ class Fetch:
                     if self._receive_chunks(connection):
                         failures = 0
                         self.sources.add((lane.peer, lane.route))
-                except Refused:
+                except PeerRefused:
                     if self._ending or not optional:
                         raise
                     time.sleep(RETRY_DELAY)  # an optional donor may make its offer later
@@ -196,7 +196,7 @@ class Fetch:
                     if connection is not None:
                         connection.close()
                     connection = None
-        except Refused as error:  # the donor accepts no new connections, but the open ones may finish
+        except PeerRefused as error:  # the donor accepts no new connections, but the open ones may finish
             self._refusal = error
         except Exception as error:
             self._failure = self._failure or (None if optional else error)
@@ -262,7 +262,7 @@ class Fetch:
         buffers = data.buffers(chunk) if put else data.receive_buffers(chunk)
         expected_size = sum(map(len, buffers))
         if not put and (kind != wire.SENT or size != expected_size):
-            raise Refused(f"the donor's response for chunk {chunk} is malformed")
+            raise PeerRefused(f"the donor's response for chunk {chunk} is malformed")
         self._checksums.pop(chunk, None)
         self.wrote = True
         if not put:

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 from slurm_ft.node.interfaces import Interface
 from slurm_ft.train.replicas.healing.transport import wire
-from slurm_ft.train.replicas.healing.transport.cards import Peer, counterpart
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused
+from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses, counterpart
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ Avoided = dict[Route, float]
 """Until when each failed route is left out (time.monotonic()). All lanes of a rank share one."""
 
 
-def routes_over(cards: Sequence[Interface], peer: Peer) -> list[Route]:
+def routes_over(cards: Sequence[Interface], peer: PeerAddresses) -> list[Route]:
     """Returns a route for each of this node's `cards` that the peer has too."""
     pairs = [(card, counterpart(card, cards, peer)) for card in cards]
     # An equal address belongs to this node, or to a private network that every node has.
@@ -62,7 +62,7 @@ class Lane:
     A dead peer fails on all routes. So a route is only a suspect until the peer has answered on another one.
     """
 
-    def __init__(self, peer: Peer, routes: Sequence[Route], key: bytes, avoided: Avoided) -> None:
+    def __init__(self, peer: PeerAddresses, routes: Sequence[Route], key: bytes, avoided: Avoided) -> None:
         self.peer = peer
         self._default = Route(peer.host, peer.port)
         self._routes = list(dict.fromkeys([*routes, self._default]))
@@ -93,7 +93,7 @@ class Lane:
         """Returns an authenticated connection, and the response to `message`.
 
         Silence counts as a stall only once `keeps_waiting()` is false.
-        Raises PeerGone, Refused, or TimeoutError if there is no connection at `deadline`.
+        Raises PeerGone, PeerRefused, or TimeoutError if there is no connection at `deadline`.
         """
         connection = self._connect(deadline, stall)
         try:
@@ -126,7 +126,7 @@ class Lane:
             if time.monotonic() < deadline:
                 raise PeerGone("the handshake with the donor timed out") from None
             raise
-        except Refused as error:
+        except PeerRefused as error:
             if self.route.card:  # in this card's network, another machine may have the address
                 self._suspects[self.route] = str(error)
                 raise PeerGone(str(error)) from None

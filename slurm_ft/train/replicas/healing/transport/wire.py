@@ -31,7 +31,7 @@ from slurm_ft.train.signing import secret_file
 from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS as HANDSHAKE_SECONDS
 from slurm_ft.wire.peer_stream import Connection as Connection
 from slurm_ft.wire.peer_stream import PeerGone as PeerGone
-from slurm_ft.wire.peer_stream import Refused as Refused
+from slurm_ft.wire.peer_stream import PeerRefused as PeerRefused
 from slurm_ft.wire.peer_stream import TransportError as TransportError
 from slurm_ft.wire.peer_stream import client_handshake as client_handshake
 from slurm_ft.wire.peer_stream import derived_key

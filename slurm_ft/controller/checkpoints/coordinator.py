@@ -22,7 +22,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire import protocol
 
 
-class CheckpointManager:
+class CheckpointCoordinator:
     def __init__(
         self,
         paths: RunPaths,

@@ -1,25 +1,21 @@
-"""Extracts the data series for figures from a run's event log.
-
-Replicas count as participating from their first commit until they fail, except while their peers commit without them.
-Without torchft, a replica participates while its ranks train.
-"""
+"""Extracts the data series for figures from a run's event log."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from operator import attrgetter
 from typing import NamedTuple
 
-from slurm_ft.core.commits import Commits, Group, from_event, from_record, mean
+from slurm_ft.core.commits import Group, from_event, from_record, mean
 from slurm_ft.core.events import Event, Kind, get_float, get_int, occurred_at
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.errors import UsageError
+from slurm_ft.observe import participation
 from slurm_ft.observe.incidents import Incident
-from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -96,48 +92,21 @@ def read_run(paths: RunPaths) -> PlottedRun:
 
 
 def participants(run: PlottedRun) -> Points:
-    """Returns (seconds since the start, participating replicas) points."""
+    """Returns a step line of (seconds since the start, participating replicas), with a gap between jobs.
+
+    Each job's line ends with its last progress, because its shutdown would look like a failure of all replicas.
+    """
+    changes = participation.participants(run.ledger)
     points: Points = []
     for session in run.ledger.sessions:
         last = session.last if session.last_progress is None else session.last_progress
-        changes = Counter[float]()
-        for begin, end in _spans(session):
-            changes[begin] += 1
-            changes[end] -= 1
-        active = 0
-        gap = [BREAK] if points else []
-        for t in sorted(t for t in changes if t <= last):
-            points += gap if active == 0 else [(t, active)]
-            active = active + changes[t]
-            gap = []
-            points.append((t, active))
-        points += [(last, active)] if active else []
+        own = [(t, count) for t, count in changes if session.started <= t <= last]
+        if own and points:
+            points.append(BREAK)
+        for (start, count), (end, _) in pairwise([*own, (last, 0)]):
+            points += [(start, count), (end, count)]
     began = run.ledger.began or 0.0
     return [(t - began, count) for t, count in points]
-
-
-def _spans(session: SessionLedger) -> Iterator[tuple[float, float]]:
-    """Yields the intervals in which each replica participated. Those of successful attempts have no end."""
-    by_attempt = {name: _committed(attempt) for name, attempt in session.attempts.items()}
-    firsts = [(commits[0].first, commits[0].began) for commits in by_attempt.values() if commits]
-    step, start = min(firsts, default=(0, 0.0))
-    for name, attempt in session.attempts.items():
-        end = math.inf if attempt.end is None or attempt.succeeded else attempt.end
-        commits = by_attempt[name]
-        if not firsts and attempt.first is not None:
-            yield attempt.first, end
-        if commits:
-            together = commits[0].first == step and attempt.started < start  # in the first quorum
-            begin = start if together else commits[0].began
-            for before, after in pairwise(commits):
-                if after.first > before.last + 1:
-                    yield begin, before.ended
-                    begin = after.began
-            yield begin, end
-
-
-def _committed(attempt: Attempt) -> list[Commits]:
-    return sorted((vote.commits for vote in attempt.votes if vote.commits.committed), key=attrgetter("ended"))
 
 
 def losses(run: PlottedRun) -> Points:

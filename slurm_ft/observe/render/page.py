@@ -20,7 +20,8 @@ from slurm_ft.observe import liveness, report, results, text, training
 from slurm_ft.observe.incidents import FAILOVER_STAGES, STAGES, Incident
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import Ledger, read
-from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants, participants_chart
+from slurm_ft.observe.participation import participants
+from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants_chart
 from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import (

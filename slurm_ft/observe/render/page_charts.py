@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -51,28 +50,6 @@ class Chart:
     area: str
     values: list[tuple[float, str]]
     ticks: list[tuple[float, str]]
-
-
-def participants(ledger: Ledger) -> list[tuple[float, int]]:
-    """Returns (time, number of training replicas) for each change of that number."""
-    attempts = [(attempt, session) for session in ledger.sessions for attempt in session.attempts.values()]
-    silent = all(attempt.first is None for attempt, _ in attempts)  # a program that reports nothing
-    changes = Counter[float]()
-    for attempt, session in attempts:
-        began = attempt.started if silent else attempt.up_since(ledger.counter.newest is not None)
-        after = session.attempts.get((attempt.replica, attempt.number + 1))
-        job_end = session.ended if session is ledger.sessions[-1] else session.last
-        ends = (attempt.end, after.started if after else None, job_end)
-        ended = next((t for t in ends if t is not None), None)
-        if began is not None and (ended is None or ended > began):
-            changes[began] += 1
-            changes[session.last if ended is None else ended] -= 1 if ended is not None else 0
-    count = 0
-    points = []
-    for t in sorted(changes):
-        count += changes[t]
-        points.append((t, count))
-    return points
 
 
 def participants_chart(changes: Sequence[tuple[float, int]], axis: Axis, total: int) -> Chart:

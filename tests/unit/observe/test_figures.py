@@ -12,6 +12,7 @@ import pytest
 from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
+from slurm_ft.observe import participation
 from slurm_ft.observe.render import figures
 from slurm_ft.observe.render.figure_data import MAX_POINTS, PlottedRun, losses, participants, recovery, thin
 from tests.histories import History, failed_run, healed_run, write_run
@@ -43,7 +44,7 @@ def with_donor() -> list[Event]:
 
 
 def test_replica_does_not_participate_between_failure_and_next_commit() -> None:
-    assert counts(healed_run()) == [(6.0, 3), (15.3, 2), (19.0, 3)]
+    assert counts(healed_run()) == [(5.0, 3), (15.3, 2), (19.0, 3)]
 
 
 def test_replica_outside_the_quorum_does_not_participate() -> None:
@@ -54,6 +55,13 @@ def test_replica_outside_the_quorum_does_not_participate() -> None:
             if replica == 0 or step not in (4, 5, 6):
                 h.commit(float(step), replica, step)
     assert counts(h.sorted()) == [(1.0, 2), (3.0, 1), (7.0, 2)]
+    on_the_page = participation.participants(run_of(h.sorted()).ledger)
+    assert [count for _, count in on_the_page] == [2, 1, 2]
+
+
+@pytest.mark.parametrize(("second_job", "lowest"), [([1, 9, 16], 15), ([1, 12], 12), ([1, 16, 13, 16], 13)])
+def test_axis_of_participants_ignores_the_start_of_each_job(second_job, lowest):
+    assert figures._lowest_count(list(enumerate([1, 16, 15, 16, math.nan, *second_job]))) == lowest
 
 
 def test_participants_without_torchft() -> None:

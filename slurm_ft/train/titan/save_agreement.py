@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from slurm_ft.core.request_ids import named_writer
+from slurm_ft.train.replicas.writer_order import rank_writers
 
 WAIT_FOR_SYNC = 5.0
 """A request waits for a regular sync step that is at most this many seconds away, which leaves training unchanged."""
@@ -58,7 +59,8 @@ class Agreement(NamedTuple):
 
 def agree(proposals: Mapping[int, SaveProposal]) -> Agreement:
     """Combines the proposals of a quorum, by replica."""
-    order = sorted(proposals, key=lambda r: (proposals[r].joining, proposals[r].failed_writes, r))
+    order = rank_writers({replica: proposals[replica].failed_writes for replica in sorted(proposals)})
+    order.sort(key=lambda replica: proposals[replica].joining)  # those that have trained come first
     asked = [replica for replica in order if proposals[replica].request]
     early = min((p.early for p in proposals.values() if p.early and not p.joining), default=None)
     if not asked:

@@ -3,9 +3,8 @@
 The replicas exchange their counts in the sync step, so all change the writer at the same commit. Other checkpoints stay
 with the first replica, which may be the only one that evaluates and saves the best model.
 
-The writer is the first replica among those with the fewest failed writes since their start, so the replicas take turns
-if the storage is full for all. This covers the paths of requested and periodic checkpoints, and paths that differ from
-them only in numbers, once each replica has had a request since its start.
+The change of writer covers the paths of requested and periodic checkpoints, and paths that differ from them only in
+numbers, once each replica has had a request since its start.
 """
 
 from __future__ import annotations
@@ -13,6 +12,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from concurrent.futures import Future
+
+from slurm_ft.train.replicas.writer_order import rank_writers
 
 NOT_ASKED = -1
 """The count of a replica that has had no request since its start, and so cannot tell which paths to take over."""
@@ -51,10 +52,9 @@ class FailedWrites:
 
     def reorder(self, own: str, ahead: Sequence[str], members: Sequence[str]) -> list[str]:
         """Returns the members that precede `own` as writers. `ahead` are those that would without failed writes."""
-        failures = self.by_member.get(own, 0)
-        with_fewer = [name for name in members if self.by_member.get(name, failures) < failures]
-        with_as_many = [name for name in ahead if self.by_member.get(name, failures) == failures]
-        return with_fewer + with_as_many
+        own_count = self.by_member.get(own, 0)  # also for members without a count, which so keep their place
+        order = rank_writers({name: self.by_member.get(name, own_count) for name in (*ahead, own, *members)})
+        return order[: order.index(own)]
 
 
 def _series_of(folder: str) -> str:

@@ -18,6 +18,7 @@ destroyed (submitit_plugin/replaced_files.py), in the same format.
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import shutil
@@ -61,6 +62,34 @@ class PreservedFile(NamedTuple):
     size: int
     steps: int | None
     is_linked: bool
+
+    def set_aside(self, path: str, in_place: bool) -> None:
+        """Keeps the data at `kept` when the program destroys this file. An empty file may take its place.
+
+        Args:
+            path: The file's current real path.
+            in_place: The program is about to truncate the file. Otherwise it deletes it, or renames another over it.
+
+        Raises:
+            OSError: The data cannot be kept.
+        """
+        if self.is_linked and not in_place:
+            return
+        if in_place and not os.access(path, os.W_OK):  # the program's write will fail, and destroy nothing
+            return
+        status = os.stat(path)
+        folder = Path(self.kept).parent
+        if not self.is_linked:
+            private.make_folder(folder)
+        # A file system may map user IDs. slurm-ft has created that folder, so a new file would get the same owner.
+        would_change_owner = status.st_uid != os.geteuid() and status.st_uid != folder.stat().st_uid
+        if in_place and would_change_owner:
+            raise PermissionError(errno.EPERM, "it belongs to another user")
+        if self.is_linked:
+            kept_files.empty_if_linked(path)
+        else:
+            os.rename(path, self.kept)
+            Path(path).touch(stat.S_IMODE(status.st_mode))
 
 
 class Series:

@@ -19,7 +19,6 @@ from typing import Any
 from slurm_ft.run_folder import preserved
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
-from slurm_ft.util import kept_files, private
 from slurm_ft.util.coherence import refresh_names
 
 
@@ -82,13 +81,7 @@ class _ReplacedFiles:
 
     def _preserve(self, file: Path, in_place: bool) -> None:
         link = self._series.add(file)
-        if not link.is_linked:
-            mode = stat.S_IMODE(file.stat().st_mode)
-            private.make_folder(Path(link.kept).parent)
-            file.rename(link.kept)
-            file.touch(mode)
-        elif in_place:
-            kept_files.unshare(str(file))
+        link.set_aside(str(file), in_place)
         warn(
             f"replaced:{self._series.folder}",
             f"`checkpoint()` replaces {file} after a failure. In case the new state is bad, the earlier files are "
@@ -97,7 +90,7 @@ class _ReplacedFiles:
 
 
 def _may_preserve(status: os.stat_result) -> bool:
-    """Preserving gives the name a new file, which must neither change its owner nor bypass a write protection."""
+    """Returns whether a file may hold the function's state. Other files are not even linked."""
     is_own = status.st_uid == os.geteuid()
     is_writable = bool(status.st_mode & stat.S_IWUSR)
     return is_own and is_writable and status.st_size > 0

@@ -28,11 +28,15 @@ def link(file: Path, target: Path) -> bool:
         return False
 
 
-def unshare(path: str) -> None:
-    """Gives `path` a new file if it has other links, so that writing it in place leaves those alone."""
+def empty_if_linked(path: str) -> None:
+    """Replaces a hard-linked file with an empty file. The other links keep the data.
+
+    Call it only when the program is about to truncate `path`. A file that the program cannot write stays as it is.
+    """
     with contextlib.suppress(FileNotFoundError):
         status = os.stat(path)
-        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+        is_linked = stat.S_ISREG(status.st_mode) and status.st_nlink > 1
+        if is_linked and os.access(path, os.W_OK):
             target = Path(os.path.realpath(path))
             target.unlink()
             target.touch(stat.S_IMODE(status.st_mode))

@@ -30,7 +30,7 @@ from slurm_ft.train.runtime.stopping.ending import succeeded
 from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import digest
 from slurm_ft.util.coherence import refresh_names
-from slurm_ft.util.kept_files import unshare
+from slurm_ft.util.kept_files import empty_if_linked
 
 OWN_FOLDERS = ("preset", "preserved", "holdings", "secret")
 """What slurm-ft writes to these parts of the run folder is no checkpoint, whatever the pattern."""
@@ -247,7 +247,7 @@ class _Hooks:
         if found and self._watcher and (is_state or path == found[0]):
             self._watcher.before_write(*found, target=path, is_mkdir=is_mkdir)
         if in_place and (found or find_checkpoint(self._side_files, path)):
-            unshare(path)
+            empty_if_linked(path)
 
     def _before_save(self, file: Any, saved: Any) -> None:
         path = observer.path_of(file)

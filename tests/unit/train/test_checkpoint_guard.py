@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.run_folder import preserved
+from slurm_ft.util.kept_files import empty_if_linked
 
 PRELUDE = """
 import itertools, os, pickle, shutil, sys
 from pathlib import Path
-from slurm_ft.train.runtime import checkpoint_guard, protection
+from slurm_ft.train.runtime.guards import checkpoint_guard
+from slurm_ft.train.runtime.monitors import protection
 
 guard = checkpoint_guard.CheckpointGuard(sys.argv[1], "0", "0", lambda key, text: print(text))
 
@@ -204,3 +206,35 @@ def test_a_file_that_may_be_a_log_is_kept_and_does_not_stop_a_retry(program):
 def test_a_file_that_is_written_once_does_not_stop_a_retry(program):
     for must_resume in (False, True):
         assert program.attempt(f"guard.watch_checkpointable({must_resume}); Path('config').write_text('c')") == ""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("maps_ids", [False, True])
+def test_overwritten_file_keeps_its_owner(program, maps_ids):
+    """If the file system maps user IDs, the user's own files and folders all seem to be somebody else's."""
+    program.attempt("train(30); save('out/ckpt.pt', '30')")
+    series = preserved.current_series(program.run, "0")
+    series.link()
+    file = program.folder / "out/ckpt.pt"
+    os.chown(file, 65534, -1)
+    if maps_ids:
+        os.chown(Path(series.links()[0].kept).parent, 65534, -1)
+    warnings = program.attempt("train(10); save('out/ckpt.pt', '10')")
+    assert file.read_text() == "10"
+    if maps_ids:
+        assert program.kept() == ["30"]
+    else:
+        assert file.stat().st_uid == 65534 and "it belongs to another user" in warnings
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_write_protected_file_is_not_emptied(tmp_path, monkeypatch, is_linked):
+    file = tmp_path / "ckpt.pt"
+    file.write_text("30")
+    link = preserved.current_series(tmp_path / "run", "0").add(file)
+    if not is_linked:
+        os.unlink(link.kept)
+    monkeypatch.setattr(os, "access", lambda *_: False)  # no mode stops root
+    link._replace(is_linked=is_linked).set_aside(str(file), in_place=True)
+    empty_if_linked(str(file))
+    assert file.read_text() == "30"

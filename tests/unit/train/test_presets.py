@@ -20,7 +20,7 @@ from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave
-from slurm_ft.util.kept_files import unshare
+from slurm_ft.util.kept_files import empty_if_linked
 
 PRESETS = bundled()
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -56,7 +56,7 @@ class Program:
         path = self.folder / name
         if found := find_checkpoint(self.preset.checkpoints, str(path)):
             self.watcher.before_write(*found, target=str(path))
-        unshare(str(path))
+        empty_if_linked(str(path))
         write(path, content, torn)
         return self
 

@@ -16,9 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import stat
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
@@ -30,7 +28,6 @@ from slurm_ft.train.runtime import attachment, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.monitors.own_saves import OTHER_SUFFIXES, is_checkpoint_name
 from slurm_ft.train.runtime.monitors.weights import STEPS
-from slurm_ft.util import kept_files, private
 
 MIN_STEP_SHARE = 0.5
 MIN_SIZE_SHARE = 0.1
@@ -270,21 +267,18 @@ class CheckpointGuard:
                 self._known_checkpoints.add(link)
             if link in self._known_checkpoints or not self._known_checkpoints:
                 self._decide(is_final=True)
-        if link.is_linked and in_place:
-            kept_files.unshare(path)
-        elif not link.is_linked and self._move(link, path):
-            Path(path).touch(stat.S_IMODE(status.st_mode))
-
-    def _move(self, link: PreservedFile, path: str) -> bool:
-        if not any(link in series.links() for series in preserved.all_series(self._run, self._replica)):
-            return False  # some rank has resumed
+        if not link.is_linked and not self._is_still_preserved(link):
+            return
         try:
-            private.make_folder(Path(link.kept).parent)
-            os.rename(path, link.kept)
+            link.set_aside(path, in_place)
+        except FileNotFoundError:  # another rank was faster
+            pass
         except OSError as error:
             self._report("not_preserved", f"cannot keep {path} from being overwritten or deleted: {error.strerror}")
-            return False
-        return True
+
+    def _is_still_preserved(self, link: PreservedFile) -> bool:
+        """Returns False once some rank has resumed, and has dropped the links."""
+        return any(link in series.links() for series in preserved.all_series(self._run, self._replica))
 
     def _decide(self, is_final: bool) -> None:
         """Drops the links if some rank has resumed. Otherwise, if `is_final`, the attempt has started over."""

@@ -13,7 +13,7 @@ from tests.local.running import PYTHON
 DEGRADES = """
 import os, time
 from slurm_ft.train import report
-from slurm_ft.train.runtime import protection
+from slurm_ft.train.runtime.monitors import protection
 
 report(step=1)
 protection.update("state", jit=True)

@@ -103,7 +103,7 @@ def test_restarted_rank_continues_the_same_wandb_and_tensorboard_run(run: Run) -
 SEVERAL = """
 import json
 import wandb
-from slurm_ft.train.runtime import wandb_runs
+from slurm_ft.train.world import wandb_runs
 
 wandb_runs.watch()
 ids = []

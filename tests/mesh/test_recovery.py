@@ -349,7 +349,9 @@ def test_unreferenced_mesh_is_stopped_at_exit(tmp_path: Path) -> None:
 
 def test_suspended_client_recovers_its_mesh(tmp_path: Path) -> None:
     """The host processes time out and exit. Calls in flight fail, and later calls wait for the restart."""
-    (tmp_path / "sitecustomize.py").write_text("from slurm_ft.mesh import wire\nwire.PEER_TIMEOUT_MS = 5000")
+    (tmp_path / "sitecustomize.py").write_text(
+        "from slurm_ft.mesh.transport import sockets\nsockets.PEER_TIMEOUT_MS = 5000"
+    )
     then = """
 sys.stdin.readline()
 while (values := mesh.call(os.getpid).get(60)).failed():

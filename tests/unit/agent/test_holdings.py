@@ -17,7 +17,7 @@ from slurm_ft.run_folder.holdings import RankHoldings
 PRELUDE = """
 import multiprocessing, os, signal
 from pathlib import Path
-from slurm_ft.train.runtime import ending, holdings
+from slurm_ft.train.runtime.stopping import ending, holdings
 holdings.watch()
 
 def take(name, module="torch.utils.file_baton"):

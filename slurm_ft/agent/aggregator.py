@@ -20,7 +20,6 @@ from slurm_ft.core.vote_errors import specificity
 from slurm_ft.util.statistics import median
 from slurm_ft.util.truncation import truncate
 from slurm_ft.wire.protocol import (
-    Batches,
     Commit,
     Packet,
     Phase,
@@ -29,8 +28,8 @@ from slurm_ft.wire.protocol import (
     RankOrigin,
     Report,
     TorchftError,
-    Transfer,
 )
+from slurm_ft.wire.rank_packets import FORWARDED, FROM_RANK_0
 
 Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
@@ -196,43 +195,12 @@ class ReportAggregator:
             self._on_commit(state, packet, origin)
         elif kind == "torchft_error":
             self._on_torchft_error({"type": "torchft_error", **origin, "error": packet.get("error")})
-        elif kind == "quorum" and rank == 0:  # all ranks are in the same quorum
-            self.quorum_id = packet.get("quorum_id")
-            if not self.batching:
-                self.send({"type": "quorum", **origin, "quorum_id": self.quorum_id, "step": packet.get("step")})
-        elif kind == "member":
-            if self.attempt > 1 and not state.votes:
-                state.weights = _Weights.INITIAL
-            self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
-        elif kind == "member_left" and rank == 0:
-            self.send({"type": "member_left", **origin})
-        elif kind == "warning" and packet["key"] not in self._warned:
-            self._warned.add(packet["key"])
-            self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
-        elif kind == "note":
-            self.send({"type": "note", **origin, "text": str(packet.get("text"))})
-        elif kind == "unfinished":
-            self.send({"type": "unfinished", **origin, "why": str(packet.get("why"))})
-        elif kind == "stepped":
-            world = packet.get("world")
-            loaded = packet.get("loaded")
-            saved = packet.get("saved")
-            self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})
-        elif kind == "transfer":
-            fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors")
-            fields |= _select(packet, "address", "addresses")
-            self.send(cast(Transfer, {**fields, **origin}))
+        elif kind in FROM_RANK_0 and rank != 0:
+            return
+        elif kind in FORWARDED:
+            self._forward(state, packet, origin)
         elif kind == "nonfinite":
             self._on_nonfinite(state, packet.get("step"), origin)
-        elif kind == "data_mode" and rank == 0:
-            exact = bool(packet.get("exact"))
-            skipped = packet.get("skipped_step")
-            self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
-        elif kind == "batches" and rank == 0:
-            counts = _select(packet, "trained", "skipped", "taken_over", "tokens", "planned_tokens", "step_tokens")
-            self.send(cast(Batches, {"type": "batches", **counts, **origin}))
-        elif kind == "batch_digest":
-            self.send({"type": "batch_digest", **origin, "digest": str(packet.get("digest"))})
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":
@@ -243,6 +211,23 @@ class ReportAggregator:
             state.retrying = True
         elif kind == "pace":
             self.timings[rank] = packet
+
+    def _forward(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
+        """Passes a packet on with its declared fields, unless the controller learns the same in another way."""
+        kind = packet["type"]
+        if kind == "quorum":
+            self.quorum_id = packet.get("quorum_id")
+            if self.batching:  # the heartbeat names it
+                return
+        elif kind == "warning":
+            if packet["key"] in self._warned:
+                return
+            self._warned.add(packet["key"])
+        elif kind == "member" and self.attempt > 1 and not state.votes:
+            state.weights = _Weights.INITIAL
+        fields = _select(packet, *FORWARDED[kind].__annotations__)
+        del fields["m"]  # another node cannot use this node's clock; `origin` has the age
+        self.send(cast(Report, {"type": kind, **origin, **fields}))
 
     def _on_nonfinite(self, state: _RankState, step: int | None, origin: RankOrigin) -> None:
         """Reports each try of a step once, for the first rank that has sent it."""

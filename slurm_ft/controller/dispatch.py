@@ -40,7 +40,9 @@ from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.wire import protocol
 from slurm_ft.wire.channel import AgentServer
 
-REPORT_TYPES = frozenset(get_args(report.__annotations__["type"])[0] for report in get_args(protocol.Report))
+REPORT_TYPES = frozenset(
+    kind for report in get_args(protocol.Report) for kind in get_args(report.__annotations__["type"])
+)
 
 
 @dataclass
@@ -147,37 +149,10 @@ class Dispatcher:
         """Routes an agent's report to the part of the controller that handles it."""
         replica = peer.replica
         training = self.training
-        if report["type"] in ("commit", "member", "stepped") and report.get("rank") != 0:
-            return  # all ranks of a replica report the same
         if report["type"] in ("rank_failed", "cleared") and report.get("job_oom") and self.write_behind.is_needed:
             self.supervisor.record(Kind.MEMORY_SHORT, replica, attempt=report.get("attempt"))
-        if report["type"] == "commits":
-            training.on_commit_batch(replica, report, time.monotonic())
-        elif report["type"] == "commit":
-            training.on_commit(replica, report, time.monotonic())
-        elif report["type"] == "phase":
-            training.on_phase(replica, report)
-        elif report["type"] == "launcher":
-            training.on_launcher(replica, report)
-        elif report["type"] == "member":
-            training.on_member(replica, report)
-        elif report["type"] == "warning":
-            training.on_warning(report)
-        elif report["type"] == "batch_digest":
-            training.on_batch_digest(replica, report)
-        elif report["type"] == "unfinished":
+        if report["type"] == "unfinished":
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
-        elif report["type"] == "quorum":
-            training.on_quorum(replica, report)
-            self.survivors.on_quorum(replica, report.get("quorum_id"))
-        elif report["type"] == "stepped":
-            training.on_stepped(replica, report)
-        elif report["type"] == "rank_done" or report["type"] == "rank_failed":
-            training.on_rank_exit(replica, report)
-            if report["type"] == "rank_done":
-                self.layout.on_rank_done()
-        elif report["type"] == "nonfinite":
-            self.supervisor.record(Kind.NONFINITE, replica, **{**protocol.payload(report), "host": peer.host})
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
         elif report["type"] == "positions":
@@ -192,7 +167,12 @@ class Dispatcher:
             training.sample(replica, last=True)
             self.supervisor.record(Kind.AGENT_CLEARED, replica, **protocol.payload(report))
         else:
-            self.supervisor.record(Kind(report["type"]), replica, **protocol.payload(report))
+            training.on_report(replica, peer.host, report, time.monotonic())
+        # These parts act on the state that the report has just changed.
+        if report["type"] == "quorum":
+            self.survivors.on_quorum(replica, report.get("quorum_id"))
+        elif report["type"] == "rank_done":
+            self.layout.on_rank_done()
 
     def _on_heartbeat(self, name: bytes, peer: Peer, message: protocol.Heartbeat) -> None:
         now = time.monotonic()

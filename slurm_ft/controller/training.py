@@ -61,7 +61,37 @@ class TrainingTracker:
             self._mark_training(replica, message["attempt"])
         self.sample(replica)
 
-    def on_phase(self, replica: int, report: protocol.Phase) -> None:
+    def on_report(self, replica: int, host: str, report: protocol.Report, now: float) -> None:
+        """Handles a report from the node `host`. A report without a handler becomes an event of the same kind."""
+        is_same_in_all_ranks = report["type"] in ("commit", "member", "stepped")
+        if is_same_in_all_ranks and report.get("rank") != 0:
+            return
+        if report["type"] == "commits":
+            self._on_commit_batch(replica, report, now)
+        elif report["type"] == "commit":
+            self._on_commit(replica, report, now)
+        elif report["type"] == "phase":
+            self._on_phase(replica, report)
+        elif report["type"] == "launcher":
+            self._on_launcher(replica, report)
+        elif report["type"] == "member":
+            self._on_member(replica, report)
+        elif report["type"] == "warning":
+            self._on_warning(report)
+        elif report["type"] == "batch_digest":
+            self._on_batch_digest(replica, report)
+        elif report["type"] == "quorum":
+            self._on_quorum(replica, report)
+        elif report["type"] == "stepped":
+            self._on_stepped(replica, report)
+        elif report["type"] == "rank_done" or report["type"] == "rank_failed":
+            self._on_rank_exit(replica, report)
+        elif report["type"] == "nonfinite":
+            self._supervisor.record(Kind.NONFINITE, replica, **protocol.payload(report), host=host)
+        else:
+            self._supervisor.record(Kind(report["type"]), replica, **protocol.payload(report))
+
+    def _on_phase(self, replica: int, report: protocol.Phase) -> None:
         if report.get("source"):
             self._restored[replica] = report["attempt"]
         if donor := report.get("donor"):
@@ -83,7 +113,7 @@ class TrainingTracker:
             if member == donor:
                 self._hangs.came_back(number, time.monotonic())
 
-    def on_launcher(self, replica: int, report: protocol.LauncherStarted) -> None:
+    def _on_launcher(self, replica: int, report: protocol.LauncherStarted) -> None:
         self._supervisor.record(Kind.LAUNCHER, replica, **protocol.payload(report))
         for warning in report["warnings"]:
             if warning not in self._launcher_warnings:
@@ -106,17 +136,17 @@ class TrainingTracker:
         rank = report["index"] * replica.ranks_per_host
         self._supervisor.record(Kind.RANK_FAILED, replica.id, attempt=replica.attempt, rank=rank, host=host, what=what)
 
-    def on_member(self, replica: int, report: protocol.Member) -> None:
+    def _on_member(self, replica: int, report: protocol.Member) -> None:
         if self._is_current(replica, report["attempt"]):
             self.progress.joined(replica, report)
         self._supervisor.record(Kind.MEMBER, replica, **protocol.payload(report))
 
-    def on_warning(self, report: protocol.PatchWarning) -> None:
+    def _on_warning(self, report: protocol.PatchWarning) -> None:
         is_repetition = report["key"] in self.progress.warnings  # by another rank or attempt
         if not is_repetition or report["key"].startswith(STARTED_OVER):  # that one names new files each time
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(report["key"], report["text"]))
 
-    def on_batch_digest(self, replica: int, report: protocol.BatchDigest) -> None:
+    def _on_batch_digest(self, replica: int, report: protocol.BatchDigest) -> None:
         """Warns once if two replicas train the same batches. Those of an earlier attempt may have been lost."""
         own = replica, report["attempt"]
         other, attempt = self._digests.get(report["digest"], own)
@@ -130,12 +160,12 @@ class TrainingTracker:
             )
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(SAME_BATCHES, text))
 
-    def on_quorum(self, replica: int, report: protocol.Quorum) -> None:
+    def _on_quorum(self, replica: int, report: protocol.Quorum) -> None:
         if self._is_current(replica, report["attempt"]):
             self.progress.of(replica).quorum_id = report.get("quorum_id")
         self._supervisor.record(Kind.QUORUM, replica, **protocol.payload(report))
 
-    def on_commit(self, replica: int, report: protocol.Commit, now: float) -> None:
+    def _on_commit(self, replica: int, report: protocol.Commit, now: float) -> None:
         self.progress.commit(replica, report, self._clock() - report.get("age", 0.0))
         if self._is_current(replica, report["attempt"]):
             self._hangs.moved(replica, now)
@@ -144,7 +174,7 @@ class TrainingTracker:
             self._check_resumed(replica, report.get("train_step") or None)
             self._mark_training(replica, report["attempt"])
 
-    def on_commit_batch(self, replica: int, report: protocol.CommitBatch, now: float) -> None:
+    def _on_commit_batch(self, replica: int, report: protocol.CommitBatch, now: float) -> None:
         """Skips commits that are already logged. The log has no sequence numbers for them, so votes are counted."""
         progress = self.progress.of(replica)
         attempt = report["attempt"]
@@ -163,7 +193,7 @@ class TrainingTracker:
         self.progress.commits(replica, new)
         self._hangs.moved(replica, now, len(new), new.step_seconds)
 
-    def on_stepped(self, replica: int, report: protocol.Stepped) -> None:
+    def _on_stepped(self, replica: int, report: protocol.Stepped) -> None:
         if self._restored.get(replica) == report["attempt"] and not report.get("loaded"):
             report = {**report, "loaded": None}  # it has resumed without torch.load
         self._check_independent(replica, report.get("world") or 1)
@@ -172,7 +202,7 @@ class TrainingTracker:
             restarted = self._supervisor.state.replicas[replica].ever_joined
             self._mark_training(replica, report["attempt"], **(resume_source(report) if restarted else {}))
 
-    def on_rank_exit(self, replica: int, report: protocol.RankDone | protocol.RankFailed) -> None:
+    def _on_rank_exit(self, replica: int, report: protocol.RankDone | protocol.RankFailed) -> None:
         self.sample(replica, last=True)
         data = protocol.payload(report)
         if report["type"] == "rank_failed" and self._is_current(replica, report["attempt"]):

@@ -13,6 +13,8 @@ Common keys: `index` is the position of a node in its replica, `attempt` counts 
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
+from slurm_ft.wire import rank_packets
+
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
 
@@ -60,26 +62,18 @@ class Phase(_RankReport):
     donor: NotRequired[str]
 
 
-class Member(_RankReport):
-    """A rank has created a torchft Manager with the replica ID `id`."""
-
+class Member(_RankReport, rank_packets.Member):
     type: Literal["member"]
-    id: str | None
-    timeouts: dict[str, float] | None
 
 
-class MemberLeft(_RankReport):
-    """Rank 0 has shut down or dropped all its Managers."""
+class Logged(_RankReport):
+    """A rank's packet that only becomes an event of the same kind. rank_packets.py has its fields."""
 
-    type: Literal["member_left"]
+    type: Literal["batches", "data_mode", "member_left", "note", "transfer"]
 
 
-class Quorum(_RankReport):
-    """The replica has joined a quorum at sync step `step`."""
-
+class Quorum(_RankReport, rank_packets.Quorum):
     type: Literal["quorum"]
-    quorum_id: int | None
-    step: int | None
 
 
 class Commit(_RankReport):
@@ -125,19 +119,6 @@ class TorchftError(_RankReport):
     error: str | None
 
 
-class Transfer(_RankReport):
-    """A rank has received its state from peers."""
-
-    type: Literal["transfer"]
-    bytes: int | None
-    seconds: float | None  # spent transferring
-    paused: float | None  # the part of `seconds` inside the quorum, for which the peers waited
-    transport: str | None  # "tcp" or "fabric"
-    donors: int | None
-    address: str | None  # the rank's own
-    addresses: list[str] | None  # one for each network card that it has used
-
-
 class LauncherStarted(_Report):
     """The user's launcher, such as torchrun, is starting a node's ranks."""
 
@@ -150,31 +131,16 @@ class LauncherStarted(_Report):
     warnings: list[str]
 
 
-class PatchWarning(_RankReport):
-    """A rank has an untested version of a package, or one of its patches failed."""
-
+class PatchWarning(_RankReport, rank_packets.PatchWarning):
     type: Literal["warning"]
-    key: str  # the package or the patch
-    text: str
 
 
-class BatchDigest(_RankReport):
-    """Identifies the data of a few consecutive steps; see train/replicas/batch_digests.py."""
-
+class BatchDigest(_RankReport, rank_packets.BatchDigest):
     type: Literal["batch_digest"]
-    digest: str
 
 
-class Note(_RankReport):
-    type: Literal["note"]
-    text: str
-
-
-class Unfinished(_RankReport):
-    """The program has saved and left its training early. Its ranks wait to be stopped."""
-
+class Unfinished(_RankReport, rank_packets.Unfinished):
     type: Literal["unfinished"]
-    why: str
 
 
 class NonFiniteGradient(_RankReport):
@@ -184,33 +150,8 @@ class NonFiniteGradient(_RankReport):
     step: int | None
 
 
-class Stepped(_RankReport):
-    """A rank's optimizer has started to step."""
-
+class Stepped(_RankReport, rank_packets.Stepped):
     type: Literal["stepped"]
-    world: int | None  # size of the default process group
-    loaded: bool | None  # whether the program has called torch.load
-    saved: float | None  # when the loaded file was written
-
-
-class Batches(_RankReport):
-    """`titan`'s count of the replica batches and the tokens of all jobs so far."""
-
-    type: Literal["batches"]
-    trained: int
-    skipped: int
-    taken_over: int
-    tokens: int
-    planned_tokens: int
-    step_tokens: int  # of all replicas, if none is absent
-
-
-class DataMode(_RankReport):
-    """The program commits every training step; see `train.progress.report_exact_data`."""
-
-    type: Literal["data_mode"]
-    exact: bool
-    skipped_step: int | None
 
 
 class Weights(_Report):
@@ -351,8 +292,8 @@ class JitReport(_Report):
 
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
-    | MemberLeft | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | Note | Unfinished | NonFiniteGradient | Batches | DataMode | JitReport | Positions | BatchDigest
+    | Logged | Cleared | Injected | SaveAsked | Saved | CheckpointReport | LauncherStarted
+    | PatchWarning | Unfinished | NonFiniteGradient | JitReport | Positions | BatchDigest
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -486,54 +427,18 @@ class StandbyReady(_Message):
     number: str  # the ID that the controller has launched it with
 
 
-class Confirm(_Message):
-    """Asks the controller to confirm a quorum that lacks a replica."""
-
+class Confirm(_Message, rank_packets.Confirm):
     type: Literal["confirm"]
-    id: str
-    received: float  # when the rank got the quorum, by the node's clock
-    quorum_id: int
-    step: int  # the sync step to commit
-    members: list[str]  # the quorum's replica IDs in torchft
-    is_minority: bool
-    hands_over: bool  # any replica can write the final model
 
 
-class FinalSaveCall(TypedDict):
-    """What rank 0 says while it waits in a final save. See `train.replicas.final_save.wait_for_turn`."""
-
-    id: str
-    step: int
-    is_first: bool
-    silent: list[str]  # the torchft IDs whose heartbeats have stopped
-
-
-class FinalSave(_Message, FinalSaveCall):
+class FinalSave(_Message, rank_packets.FinalSaveCall):
     """Asks for a `FinalTurn`."""
 
     type: Literal["final_save"]
     attempt: int
 
 
-class SyncError(TypedDict):
-    error: str  # empty if the vote was refused, and communication has not failed
-    rank: int  # that had the error
-
-
-class SyncFailure(SyncError):
-    """What rank 0 says about a failed commit vote. See controller/detect/links.py."""
-
-    quorum_id: int
-    members: list[str]  # the quorum's replica IDs in torchft
-    step: int  # the quorum's sync step
-    own_step: int  # lower if the replica was not healed
-    seconds: float  # from the request for the quorum to the vote
-    store: str  # the address of the replica's store
-    round: int  # of the last `LinkTest`, or 0
-    passed: bool  # its result
-
-
-class SyncFailed(_Message, SyncFailure):
+class SyncFailed(_Message, rank_packets.SyncFailure):
     """Asks for `SyncAdvice`."""
 
     type: Literal["sync_failed"]

@@ -7,8 +7,6 @@ computes with. It ignores unknown types. A new packet also needs a line in `Send
 
 from typing import Any, Literal, NotRequired, Protocol, TypedDict, Unpack, overload
 
-from slurm_ft.wire.protocol import FinalSaveCall, SyncFailure
-
 
 class _Packet(TypedDict):
     m: NotRequired[float]  # when it was sent, by the node's monotonic clock; `Channel.send` adds it
@@ -51,7 +49,10 @@ class Refused(_Packet):
 
 
 class Unfinished(_Packet):
-    """The program has exited with code 0, but its preset shows that the training must continue in another job."""
+    """The program has exited with code 0, but its preset shows that the training must continue in another job.
+
+    Its ranks wait to be stopped.
+    """
 
     why: str
 
@@ -103,8 +104,16 @@ class ResumeArguments(_Packet):
     text: str
 
 
+class Note(_Packet):
+    """A line for the job log."""
+
+    text: str
+
+
 class PatchWarning(_Packet):
-    key: str
+    """A rank has an untested version of a package, or one of its patches failed."""
+
+    key: str  # the package or the patch
     text: str
 
 
@@ -143,11 +152,11 @@ class Progress(_Packet):
 
 
 class Stepped(_Packet):
-    """The optimizer has made its first update."""
+    """A rank's optimizer has started to step."""
 
-    world: int | None
-    loaded: bool
-    saved: float | None
+    world: int | None  # size of the default process group
+    loaded: bool | None  # whether the program has called torch.load
+    saved: float | None  # when the loaded file was written
 
 
 class Pace(_Packet):
@@ -159,15 +168,25 @@ class Pace(_Packet):
 
 
 class Batches(_Packet):
+    """`titan`'s count of the replica batches and the tokens of all jobs so far."""
+
     trained: int
     skipped: int
     taken_over: int
     tokens: int
     planned_tokens: int
-    step_tokens: int
+    step_tokens: int  # of all replicas, if none is absent
+
+
+class BatchDigest(_Packet):
+    """Identifies the data of a few consecutive steps; see train/replicas/batch_digests.py."""
+
+    digest: str
 
 
 class DataMode(_Packet):
+    """The program commits every training step; see `train.progress.report_exact_data`."""
+
     exact: bool
     skipped_step: int | None
 
@@ -176,6 +195,8 @@ class DataMode(_Packet):
 
 
 class Member(_Packet):
+    """A rank has created a torchft Manager with the replica ID `id`."""
+
     id: str
     timeouts: dict[str, float]
 
@@ -185,6 +206,8 @@ class _TorchftRecord(_Packet):
 
 
 class Quorum(_TorchftRecord):
+    """The replica has joined a quorum at sync step `step`."""
+
     step: int | None
 
 
@@ -206,15 +229,42 @@ class Activity(_Packet):
 
 
 class Confirm(_Packet):
-    """Asks whether a quorum that lacks a replica may commit."""
+    """Asks the controller to confirm a quorum that lacks a replica."""
 
     id: str
-    received: float
+    received: float  # when the rank got the quorum, by the node's clock
     quorum_id: int
-    step: int
-    members: list[str]
+    step: int  # the sync step to commit
+    members: list[str]  # the quorum's replica IDs in torchft
     is_minority: bool
-    hands_over: bool
+    hands_over: bool  # any replica can write the final model
+
+
+class FinalSaveCall(TypedDict):
+    """What rank 0 says while it waits in a final save. See `train.replicas.final_save.wait_for_turn`."""
+
+    id: str
+    step: int
+    is_first: bool
+    silent: list[str]  # the torchft IDs whose heartbeats have stopped
+
+
+class SyncError(TypedDict):
+    error: str  # empty if the vote was refused, and communication has not failed
+    rank: int  # that had the error
+
+
+class SyncFailure(SyncError):
+    """What rank 0 says about a failed commit vote. See controller/detect/links.py."""
+
+    quorum_id: int
+    members: list[str]  # the quorum's replica IDs in torchft
+    step: int  # the quorum's sync step
+    own_step: int  # lower if the replica was not healed
+    seconds: float  # from the request for the quorum to the vote
+    store: str  # the address of the replica's store
+    round: int  # of the last `LinkTest`, or 0
+    passed: bool  # its result
 
 
 class WeightSample(_Packet):
@@ -232,15 +282,15 @@ class Weights(WeightSample):
 
 
 class Transfer(_Packet):
-    """The fields are those of `protocol.Transfer`."""
+    """A rank has received its state from peers."""
 
     bytes: int
-    seconds: float
-    paused: float
-    transport: str
+    seconds: float  # spent transferring
+    paused: float  # the part of `seconds` inside the quorum, for which the peers waited
+    transport: str  # "tcp" or "fabric"
     donors: int
-    address: str
-    addresses: list[str]
+    address: str  # the rank's own
+    addresses: list[str]  # one for each network card that it has used
 
 
 # --- Checkpoints and pauses -------------------------------------------------------------------------------------------
@@ -306,6 +356,25 @@ class Paused(_Packet):
     error: str
 
 
+FORWARDED: dict[str, type[_Packet]] = {
+    "batch_digest": BatchDigest,
+    "batches": Batches,
+    "data_mode": DataMode,
+    "member": Member,
+    "member_left": _Packet,
+    "note": Note,
+    "quorum": Quorum,
+    "stepped": Stepped,
+    "transfer": Transfer,
+    "unfinished": Unfinished,
+    "warning": PatchWarning,
+}
+"""The packets that an agent passes on to the controller, as reports with the same type and fields. Many become events,
+which are a stored format: never rename their fields."""
+FROM_RANK_0 = frozenset({"batches", "data_mode", "member_left", "quorum"})
+"""The forwarded packets that all ranks of a replica send alike, so that the agent drops those of the other ranks."""
+
+
 class Send(Protocol):
     """The signatures of `Channel.send`: the `type` of each packet, and its fields. The smallest need no class."""
 
@@ -333,8 +402,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["rehearsal"], **fields: Unpack[Rehearsal]) -> None: ...
     @overload
     def __call__(self, kind: Literal["resume_arguments"], **fields: Unpack[ResumeArguments]) -> None: ...
-    @overload  # a line for the job log
-    def __call__(self, kind: Literal["note"], *, text: str) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["note"], **fields: Unpack[Note]) -> None: ...
     @overload
     def __call__(self, kind: Literal["warning"], **fields: Unpack[PatchWarning]) -> None: ...
     @overload
@@ -358,12 +427,12 @@ class Send(Protocol):
     @overload
     def __call__(self, kind: Literal["batches"], **fields: Unpack[Batches]) -> None: ...
     @overload
-    def __call__(self, kind: Literal["batch_digest"], *, digest: str) -> None: ...
+    def __call__(self, kind: Literal["batch_digest"], **fields: Unpack[BatchDigest]) -> None: ...
     @overload
     def __call__(self, kind: Literal["data_mode"], **fields: Unpack[DataMode]) -> None: ...
     @overload
     def __call__(self, kind: Literal["member"], **fields: Unpack[Member]) -> None: ...
-    @overload
+    @overload  # the rank has shut down or dropped all its Managers
     def __call__(self, kind: Literal["member_left"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["quorum"], **fields: Unpack[Quorum]) -> None: ...

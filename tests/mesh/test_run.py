@@ -236,6 +236,19 @@ def test_what_needs_a_controller_gets_one_warning(allocation, monkeypatch, caplo
     wait_until(lambda: "last_save() finds nothing" in command("status", str(mesh.folder)))
 
 
+def report_bad_gradient():
+    with as_rank("http://lighthouse:1"):
+        progress.send("nonfinite", step=7)
+
+
+def test_status_names_the_node_with_a_bad_gradient(allocation):
+    mesh = allocation.processes(spares=2)
+    mesh.call(report_bad_gradient).get(60).check()
+    wait_until(lambda: "non-finite gradient" in command("status", str(mesh.folder)))
+    (event,) = [event for event in Run.open(mesh.folder).events() if event.kind == "nonfinite"]
+    assert (event.data["step"], event.data["host"]) == (7, allocation.hosts[0])
+
+
 def commit_and_hang(steps):
     with as_rank("http://lighthouse:1"):
         for step in range(steps):

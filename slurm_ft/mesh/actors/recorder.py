@@ -43,7 +43,7 @@ IS_UP = RANKS_RUN | {State.FINISHED}
 
 
 class MeshRecorder:
-    """Runs on the mesh's event loop."""
+    """Turns what the mesh's supervisor tells it into events. Runs on the mesh's event loop."""
 
     def __init__(self, mesh_state: MeshState, files: RunFiles, session: str) -> None:
         self._mesh = mesh_state
@@ -221,40 +221,21 @@ class MeshRecorder:
         return self._training.progress.of(number).member
 
     def on_report(self, process: MeshProcess, report: Any) -> None:
-        number, rank = self._mesh.rank_of(process)
+        """Records a rank's report, as the controller would."""
+        number, _ = self._mesh.rank_of(process)
         if report["type"] == "rank_started":
             self._left_behind.pop(number, None)
         if report["type"] == "rank_started" and self.has_finished(number):
             self._earlier_attempts[number] = self._replica(number).attempt
             self._begin_attempt(number, "")
         report["attempt"] = self._replica(number).attempt
-        training = self._training
         now = time.monotonic()
-        match report["type"]:
-            case "progress":
-                training.on_progress(number, report, now)
-            case "commit":
-                training.on_commit(number, report, now)
-            case "commits":
-                training.on_commit_batch(number, report, now)
-            case "phase":
-                training.on_phase(number, report)
-            case "quorum":
-                training.on_quorum(number, report)
-            case "member" if rank == 0:
-                training.on_member(number, report)
-            case "stepped" if rank == 0:
-                training.on_stepped(number, report)
-            case "warning":
-                training.on_warning(report)
-            case "batch_digest":
-                training.on_batch_digest(number, report)
-            case "weights":
-                self._weights.add(number, report, now)
-            case "rank_done":
-                training.on_rank_exit(number, report)
-            case "transfer" | "torchft_error" | "data_mode" | "batches" | "member_left":
-                self.record(Kind(report["type"]), number, **protocol.payload(report))
+        if report["type"] == "progress":
+            self._training.on_progress(number, report, now)
+        elif report["type"] == "weights":
+            self._weights.add(number, report, now)
+        elif report["type"] not in ("rank_started", "confirm"):  # those are for the mesh's supervisor
+            self._training.on_report(number, self._mesh.slot_of(process).host, report, now)
 
 
 def _link(link: Path, log: Path) -> None:

@@ -28,7 +28,7 @@ from slurm_ft.train.runtime.communication.collectives import LONG_WAIT, ReplicaG
 from slurm_ft.util.threads import in_thread
 
 if TYPE_CHECKING:
-    from slurm_ft.wire.protocol import SyncError, SyncFailure
+    from slurm_ft.wire.rank_packets import SyncError, SyncFailure
 
 POLL_INTERVAL = 0.25
 FIRST_REPLY_TIMEOUT = 1.0

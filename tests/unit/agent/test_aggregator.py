@@ -10,6 +10,8 @@ import pytest
 from slurm_ft.agent import aggregator as module
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.outbox import Outbox
+from slurm_ft.controller.dispatch import REPORT_TYPES
+from slurm_ft.wire.rank_packets import FORWARDED, FROM_RANK_0
 
 Messages = list[dict[str, Any]]
 
@@ -25,6 +27,18 @@ def packet(kind: str, **fields: Any) -> dict[str, Any]:
 
 def types(sent: Messages) -> list[str]:
     return [message["type"] for message in sent]
+
+
+def test_forwarded_packet_has_only_its_declared_fields() -> None:
+    aggregator, sent = make_aggregator()
+    for rank in (0, 1):
+        aggregator.handle_packet(rank, packet("data_mode", exact=True, attempt=9, other=1))
+    del sent[0]["age"]
+    assert sent == [{"type": "data_mode", "attempt": 3, "rank": 0, "exact": True, "skipped_step": None}]
+
+
+def test_controller_accepts_all_forwarded_packets() -> None:
+    assert FROM_RANK_0 <= FORWARDED.keys() <= REPORT_TYPES
 
 
 def test_flush_sends_only_the_latest_progress() -> None:

@@ -89,10 +89,15 @@ def _absolute(path: str) -> str:
 
 
 def _run(arguments: list[str]) -> None:
+    """Runs a script, `-m module` or `-c code` as Python would. Replaces sys.argv and the contents of `__main__`."""
     first = arguments[0]
     set_import_path(arguments)
-    sys.argv = ["-c", *arguments[2:]] if first == "-c" else arguments[first == "-m" :]
-    if first == "-m" or (first != "-c" and _has_main(first)):
+    if first == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+    else:
+        sys.argv = arguments[1:] if first == "-m" else arguments[:]
+    runs_as_module = first == "-m" or (first != "-c" and _has_main(first))
+    if runs_as_module:
         name = arguments[1] if first == "-m" else "__main__"
         runpy._run_module_as_main(name, alter_argv=first == "-m")  # type: ignore[attr-defined]
         return
@@ -182,7 +187,10 @@ def continue_in_fork(entry: str, arguments: list[str], draws: int) -> None:
 
 
 def main(draws: int = 0) -> None:
-    """`draws` is the number of words that the imports in a zygote would have taken from `random`."""
+    """Installs the hooks, runs the program in sys.argv, and reports how it has ended.
+
+    `draws` is the number of words that the imports in a zygote would have taken from `random`.
+    """
     wrapped = sys.argv[1] == "--wrapped"
     if wrapped:
         del sys.argv[1]
@@ -194,7 +202,8 @@ def main(draws: int = 0) -> None:
     if wrapped and not _hooks_can_load():
         _run(sys.argv[1:])
         return
-    flags = getattr(sys, "orig_argv", [])[: -len(sys.argv) - wrapped]
+    own_arguments = len(sys.argv) + (1 if wrapped else 0)  # including the deleted `--wrapped`
+    flags = getattr(sys, "orig_argv", [])[:-own_arguments]  # the interpreter and its options
     preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
     ending = importlib.import_module("slurm_ft.train.runtime.stopping.ending")

@@ -60,7 +60,7 @@ class Training:
         return self.store.write(lambda: None, stop=False)
 
     def restore(self):
-        self.store.restore(*self.store.catalog.candidates())
+        self.store.restore(*self.store.catalog.prune_and_list())
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_newest_complete_checkpoint_is_chosen_unless_an_ordinary_one_is_newer(tm
         jit_files.write_manifest(tmp_path, manifest)
         for piece in manifest.pieces()[step == 11 :]:  # the last one's writers have died
             (tmp_path / piece).touch(0o600)
-    chosen = resume.newest([Candidate("disk", ordinary_step), *checkpoints.candidates()])
+    chosen = resume.newest([Candidate("disk", ordinary_step), *checkpoints.prune_and_list()])
     assert chosen[:2] == expected
 
 
@@ -156,7 +156,7 @@ def test_stage_that_the_device_has_not_finished_is_not_written(trainings, monkey
         jit.last_commit().captured.has_arrived = lambda stage=stage: stage not in blocked
     with pytest.raises(InvalidState, match="interrupted") if written is None else contextlib.nullcontext():
         trainings[0].write()
-    assert [each.stage for each in jit.catalog.candidates()] == ([] if written is None else [written])
+    assert [each.stage for each in jit.catalog.prune_and_list()] == ([] if written is None else [written])
 
 
 def interrupt_update(training):
@@ -176,7 +176,7 @@ def test_invalid_state_is_not_offered(trainings, damage, message):
     damage(trainings[0])
     with pytest.raises(InvalidState, match=message):
         trainings[0].write()
-    assert trainings[1].store.catalog.candidates() == []
+    assert trainings[1].store.catalog.prune_and_list() == []
 
 
 def test_checkpoint_of_an_earlier_release_is_restored(trainings, tmp_path):

@@ -135,7 +135,7 @@ def write(jit):
 def restored(kind, open_store, *folder):
     training = Training(kind)
     jit = open_store(training, *folder)
-    jit.restore(*jit.catalog.candidates())
+    jit.restore(*jit.catalog.prune_and_list())
     return training
 
 
@@ -339,7 +339,7 @@ def test_survivors_at_two_exchanges_write_two_whole_checkpoints(open_store, tmp_
         shutil.copytree(folders[index], both, dirs_exist_ok=True)
         jit_files.finish(manifests[index]._replace(places=(str(both),)))
     jit = open_store(Training(Counting), both)
-    assert [each.name for each in jit.catalog.candidates()] == [manifests[1].name]
+    assert [each.name for each in jit.catalog.prune_and_list()] == [manifests[1].name]
     assert restored(Counting, open_store, both).schedule.last_epoch == 1
 
 

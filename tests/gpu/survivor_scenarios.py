@@ -141,7 +141,7 @@ def assert_checkpoint_holds(folder, step):
 
     def restore(_):
         training = Training(folder)
-        (checkpoint,) = store.collectives.replica().broadcast(training.catalog.candidates)
+        (checkpoint,) = store.collectives.replica().broadcast(training.catalog.prune_and_list)
         training.store.restore(checkpoint)
         assert checkpoint.step == step
         torch.testing.assert_close(training.state(), torch.load(f"{folder}/expected"), rtol=0, atol=0)

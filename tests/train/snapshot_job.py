@@ -166,7 +166,7 @@ class Job:
         self.models = [torch.nn.Linear(128, 256) for _ in self.nodes]
         self.logs = [Log() for _ in self.nodes]
         self.stores = [self._open(rank, policy) for rank in range(2)]
-        offered = Catalog(self.training).candidates()
+        offered = Catalog(self.training).prune_and_list()
         first, second = (set(each.candidates(offered)) for each in self.stores)
         chosen = max(first & second, key=lambda candidate: candidate.step, default=None)
         self.step = chosen.step if chosen else 0

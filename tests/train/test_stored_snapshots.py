@@ -32,7 +32,7 @@ def test_moved_rank_reads_its_shard_from_the_keeper_of_its_old_node(cluster, mon
     old_node.put("0-0.snapshot.0", {}, [os.dup(buffer.memory.descriptor)], os.getpid())
     buffer.memory.close()
 
-    (candidate,) = stored.candidates(catalog.candidates(), own=[], slots=[])
+    (candidate,) = stored.candidates(catalog.prune_and_list(), own=[], slots=[])
     snapshot, source = stored.read(candidate)
     assert snapshot.tensors()["model.weight"].tolist() == [0, 1, 2, 3, 4, 5] and source == NEIGHBOR
     assert not cluster.places[0].exists()

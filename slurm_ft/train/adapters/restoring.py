@@ -1,7 +1,18 @@
-"""A framework's own checkpoints as a store of recovery/resume.py: which one the framework loads, and its verification.
+"""Chooses which of its own checkpoints Trainer or Lightning loads, and verifies the result.
 
 The framework wants its checkpoint before it builds the model. So the source is chosen before anything is loaded, from
-what the keepers and the files promise. If that is not an ordinary checkpoint, the framework loads nothing.
+what the keepers and the files promise. If that is not an ordinary checkpoint, the framework usually loads nothing.
+
+These checkpoints are a `Store` of recovery/resume.py. This store loads nothing itself, because the framework does.
+protector.py drives this sequence:
+
+1. `request` learns which checkpoint the script asks for, and decides whether that request counts.
+2. `_choose_best` offers the newer of that checkpoint and the last checkpoint that this training has written.
+3. The framework loads `best`, and the protector sets `loaded_step`.
+4. `_verify` compares the loaded state with the fingerprint that was recorded at the save (recovery/disk.py). If they
+   differ, `_discard` makes the next attempt skip that checkpoint.
+5. `note_origin` records the training's *origin*: the checkpoint of another training from which it has started. A
+   restart returns to the origin until the training has a newer state of its own.
 """
 
 from __future__ import annotations
@@ -39,61 +50,79 @@ REMEDY = (
 
 
 class FrameworkCheckpoints:
-    """All ranks call each method together."""
+    """The checkpoints that a framework can load for one training. All ranks call each method together."""
 
     def __init__(self, training: JournaledTraining, is_complete: Callable[[str], bool], trained: Trained) -> None:
         self._training = training
         self._is_complete = is_complete
         self._trained = trained
-        self._start: Candidate | None = None
+        self._start: Candidate | None = None  # the result of `_starting_point`
         self.checkpoints = Checkpoints(training)
-        self.store = Store(self._candidates, self._verify, self._discard, remedy=REMEDY)
+        self.store = Store(candidates=self._choose_best, restore=self._verify, discard=self._discard, remedy=REMEDY)
         self.best: Candidate | None = None
         """The checkpoint that is offered. An empty path stands for the script's own argument."""
         self.loaded_step = 0
         """The step at which the framework is after its load."""
         self.record: CheckpointRecord | None = None
-        """That of the loaded checkpoint, once it is verified."""
+        """The record of the loaded checkpoint, once that checkpoint is verified."""
 
     # Before the framework loads
 
     def request(self, find_requested: Callable[[], Candidate | None]) -> bool:
-        """Takes the checkpoint that the script asks for. Returns whether there is one."""
+        """Sets the starting point from the checkpoint that the script asks for. Returns whether it asks for any.
+
+        Only rank 0 calls `find_requested`.
+        """
         requested = collectives.replica().broadcast(find_requested)
         self._start = collectives.replica().broadcast(lambda: self._starting_point(requested))
         return requested is not None
 
     def _starting_point(self, requested: Candidate | None) -> Candidate | None:
-        """The script's request decides where a training starts, and later only its own checkpoints count.
+        """Returns the checkpoint to load unless the training has a newer state of its own, or None.
+
+        The script's request decides where a training starts. Later, only the training's own checkpoints count.
 
         For example, a script asks for the last checkpoint in `out/`. In its first attempt that is `checkpoint-100` of
         an earlier run, which becomes its origin. In a restart it is `checkpoint-900` of another job, and is ignored.
         """
         entry = self._training.entry
-        checkpoints = self.checkpoints
-        origin = entry.origin
         path = absolute(requested.path) if requested and requested.path else ""
         if self._training.is_restarted:
-            if requested and entry.lacks_checkpoints and not checkpoints.belongs_to_another(path):
-                return requested._replace(path=path)  # as under torchrun
-            is_known = checkpoints.has(path) or (origin is not None and origin.path == path)
-            if requested and requested.step and not is_known:
-                warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
-            was_replaced = origin is not None and checkpoints.has(origin.path)
-            return None if was_replaced else origin
-        if entry.has_started and checkpoints.belongs_to_another(path):
-            return origin
-        if path in entry.rejected:
+            return self._starting_point_of_restart(requested, path)
+        if entry.has_started and self.checkpoints.belongs_to_another(path):
+            return entry.origin  # a resubmitted script has found the checkpoint of another training of this run
+        if path in entry.rejected:  # it has failed to verify in an earlier attempt
             return None
-        return requested._replace(path=path) if requested and os.path.exists(path) else requested
+        if requested and os.path.exists(path):
+            return requested._replace(path=path)
+        return requested  # no request, or an argument that the framework must interpret, such as "last"
 
-    def _candidates(self) -> list[Candidate]:
+    def _starting_point_of_restart(self, requested: Candidate | None, path: str) -> Candidate | None:
+        """Returns the origin, unless the journal is incomplete. `path` is the absolute path of `requested`, or ''."""
+        entry = self._training.entry
+        origin = entry.origin
+        if requested and entry.lacks_checkpoints and not self.checkpoints.belongs_to_another(path):
+            # The journal may have missed this checkpoint, so the script's choice counts, as under torchrun.
+            return requested._replace(path=path)
+        is_origin = origin is not None and origin.path == path
+        is_known = self.checkpoints.has(path) or is_origin
+        if requested and requested.step and not is_known:
+            warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
+        was_replaced = origin is not None and self.checkpoints.has(origin.path)  # by a save of this training
+        return None if was_replaced else origin
+
+    def _choose_best(self) -> list[Candidate]:
+        """Sets `best` to the newer of the starting point and the training's last checkpoint, and offers only that."""
         self.best = collectives.replica().broadcast(lambda: newest(filter(None, [self._start, self._newest_own()])))
         return [self.best] if self.best else []
 
     def _newest_own(self) -> Candidate | None:
-        is_first = not (self._training.entry.checkpoints or self._training.others)
-        inherited = last_save(os.environ[env.RUN]) if is_first else None  # from the run that this one continues
+        """Returns the training's last complete checkpoint, or None.
+
+        Until the run's first training has written a checkpoint, it inherits the run's last recorded save.
+        """
+        may_inherit = not (self._training.entry.checkpoints or self._training.others)
+        inherited = last_save(os.environ[env.RUN]) if may_inherit else None  # from the run that this one continues
         if inherited and inherited.path and self._is_complete(inherited.path):
             return Candidate(DISK, inherited.step, path=inherited.path)
         return self.checkpoints.newest(self._is_complete)
@@ -101,12 +130,18 @@ class FrameworkCheckpoints:
     # After it has loaded
 
     def _verify(self, chosen: Candidate) -> Candidate:
+        """Compares what the framework has loaded with the checkpoint's record, and sets `record` if they match.
+
+        Returns `chosen` with the step that was loaded. Raises InvalidState if the fingerprints differ. Without a
+        fingerprint to compare, the checkpoint is accepted.
+        """
         path = chosen.path
         step = self.loaded_step
         loaded = chosen._replace(step=step)
-        if not path:
+        if not path:  # the framework has interpreted the script's argument, so the file is unknown
             return loaded
         record = self.checkpoints.distribute_record(path)
+        # The training may have overwritten the file, and died before it could replace the record.
         is_newer_file = record is not None and record.step != step and self.checkpoints.was_begun(step, path)
         current = self.fingerprint() if record and not is_newer_file else None
         if record is None or current is None:
@@ -120,12 +155,19 @@ class FrameworkCheckpoints:
         return loaded
 
     def _discard(self, checkpoint: Candidate, why: str) -> None:
+        """Takes a checkpoint that has failed to verify out of use. Its files stay."""
         self._start = None  # only the training's own checkpoints are a fallback
         self.checkpoints.reject(checkpoint.path)
 
     def note_origin(self, path: str | None) -> None:
-        """`path` is what the framework has loaded. It differs from `best` if that was a keyword such as "last"."""
-        if not self._training.is_restarted and not (path and self.checkpoints.has(absolute(path))):
+        """Records the loaded checkpoint as the origin, unless this is a restart or the training has written it.
+
+        `path` is what the framework has loaded. It differs from `best` if that was a keyword such as "last".
+        """
+        if self._training.is_restarted:
+            return
+        is_own_checkpoint = path and self.checkpoints.has(absolute(path))
+        if not is_own_checkpoint:
             with self._training.changing() as entry:
                 entry.origin = self.best._replace(path=absolute(path)) if self.best and path else None
 
@@ -133,21 +175,24 @@ class FrameworkCheckpoints:
         """Returns whether an optimizer has a parameter that a checkpoint of the model omits."""
         model, optimizers = self._trained()
         optimizers = [each for each in optimizers if hasattr(each, "param_groups")]
-        if _is_sharded(model, optimizers):  # its optimizer has stand-ins
+        if _is_sharded(model, optimizers):  # the optimizer then holds shards in place of the model's parameters
             return False
         own = set(map(id, model.parameters()))
         trained = (parameter for optimizer in optimizers for parameter in parameters_of(optimizer))
         return any(isinstance(each, torch.nn.Parameter) and id(each) not in own for each in trained)
 
     def estimate_size(self) -> int:
-        """Returns the bytes of the trained weights and of Adam's state for them. ZeRO-3 hides a parameter's size."""
+        """Returns the bytes of the trained weights and of Adam's two moments for them.
+
+        ZeRO-3 hides a parameter's size, except in `ds_numel`.
+        """
         model, _ = self._trained()
         trained = (parameter for parameter in model.parameters() if parameter.requires_grad)
         initialized = (parameter for parameter in trained if not torch.nn.parameter.is_lazy(parameter))
         return 3 * sum(getattr(each, "ds_numel", each.numel()) * each.element_size() for each in initialized)
 
     def fingerprint(self) -> fingerprint.Fingerprint | None:
-        """Returns that of the replica, or None if the framework's objects do not allow one."""
+        """Returns the fingerprint of the replica's model and optimizers, or None if a rank cannot compute its part."""
         group = collectives.replica()
         own: fingerprint.Fingerprint | None = {}
         try:
@@ -163,14 +208,18 @@ class FrameworkCheckpoints:
 
 
 def check_frozen(training: JournaledTraining, sources: TrainingState, chosen: Candidate | None) -> None:
-    """Just-in-time checkpoints and snapshots omit the weights that PEFT has frozen. The script rebuilds them."""
+    """Gives up the replica if it would resume with other frozen weights than it has trained with.
+
+    Just-in-time checkpoints and snapshots omit the weights that PEFT has frozen, and the script rebuilds them. So a
+    resume from such a state compares their fingerprint with the journal's. Any other start records the fingerprint.
+    """
     if not sources.frozen:
         return
     parameters = fingerprint.named_tensors(sources.modules)
     frozen = {name: parameter for name, parameter in parameters.items() if id(parameter) in sources.frozen}
     current = collectives.replica().reduce(fingerprint.of_rank(frozen), fingerprint.combine)
     recorded = training.entry.frozen
-    if chosen is None or chosen.source == DISK or recorded is None:
+    if chosen is None or chosen.source == DISK or recorded is None:  # there is nothing to compare
         with training.changing() as entry:
             entry.frozen = current
     elif names := fingerprint.differences(recorded, current):
@@ -181,6 +230,9 @@ def check_frozen(training: JournaledTraining, sources: TrainingState, chosen: Ca
 
 
 def _is_sharded(model: torch.nn.Module, optimizers: list[Any]) -> bool:
-    """FSDP may leave a module's parameters gathered after an evaluation, but never the optimizer's."""
+    """Returns whether FSDP or ZeRO-3 shards a parameter of the model or of its optimizers.
+
+    FSDP may leave a module's parameters gathered after an evaluation, but never the optimizer's.
+    """
     parameters = [*model.parameters(), *(p for optimizer in optimizers for p in parameters_of(optimizer))]
     return any(weights.is_shard(parameter) or hasattr(parameter, "ds_tensor") for parameter in parameters)

@@ -42,7 +42,10 @@ class PieceLocations(NamedTuple):
 
 
 class Catalog:
-    """Only rank 0 searches or changes the catalog."""
+    """Finds and deletes a training's just-in-time checkpoints and snapshots.
+
+    Only rank 0 changes the catalog. Another rank may `locate` its piece of a snapshot.
+    """
 
     def __init__(self, training: JournaledTraining) -> None:
         self.training = training
@@ -70,7 +73,7 @@ class Catalog:
     def _manifests(self, holdings: Holdings) -> dict[str, Manifest]:
         return jit_files.read_manifests(self.training.places) | holdings.manifests.get(self._key, {})
 
-    def candidates(self) -> list[Candidate]:
+    def prune_and_list(self) -> list[Candidate]:
         """Returns the newest complete checkpoint and, if that is not in storage, also the newest that is.
 
         Deletes all others, to make room.
@@ -84,7 +87,8 @@ class Catalog:
             debug(
                 f"catalog: {manifest.name}: {len(unstored)} pieces not in storage, {len(unstored - held.keys())} lost"
             )
-            if not unstored or (not kept and unstored <= held.keys()):
+            is_newest_complete = not kept and unstored <= held.keys()
+            if not unstored or is_newest_complete:
                 kept.append(manifest)
             if not unstored:
                 break
@@ -100,13 +104,17 @@ class Catalog:
         return Candidate(source, manifest.step, path=path, stage=manifest.stage, misfit=self._misfit(manifest))
 
     def _misfit(self, manifest: Manifest) -> str:
+        """Returns why this job cannot load a checkpoint, or ''."""
         ranks = len(self.training.hosts)
         if manifest.format not in READABLE_FORMATS:
             return "it was written by a later version of slurm-ft"
         return "" if manifest.ranks == ranks else f"it was written by {manifest.ranks} ranks, and this job has {ranks}"
 
     def _warn_of_loss(self, manifests: list[Manifest], kept: list[Manifest]) -> None:
-        """Survivors can be a step apart, and then the later step may lack pieces."""
+        """Warns if lost pieces cost more than one step.
+
+        Survivors can be a step apart, and then the later step may lack pieces.
+        """
         newest = manifests[0] if manifests else None
         if newest is not None and newest.step > max((manifest.step for manifest in kept), default=0) + 1:
             warn(f"incomplete:{newest.name}", f"parts of the state of step {newest.step} are lost, so it is unusable")
@@ -119,9 +127,9 @@ class Catalog:
         names = {name for manifest in kept for name in manifest.folders}
         stored = (folder for place in self.training.places for folder in jit_files.folders_in(place))
         _delete([folder for folder in stored if folder.name not in names])
-        self._forget(holdings, holdings.folders(self._key) - names)
+        self._delete_from_keepers(holdings, holdings.folders(self._key) - names)
 
-    def _forget(self, holdings: Holdings, folders: set[str]) -> None:
+    def _delete_from_keepers(self, holdings: Holdings, folders: set[str]) -> None:
         if self.keepers is not None and folders:
             self.keepers.forget(holdings, self._key, folders)
 
@@ -143,10 +151,11 @@ class Catalog:
         holdings = self._survey()
         manifest = self._manifests(holdings).get(checkpoint.name)
         names = manifest.folders if manifest else [checkpoint.name]
-        self._forget(holdings, set(names))
+        self._delete_from_keepers(holdings, set(names))
         folders = self._stored_folders(names)
-        for place in self.training.places if folders else ():
-            _delete(jit_files.folders_in(place / SET_ASIDE))
+        if folders:
+            for place in self.training.places:
+                _delete(jit_files.folders_in(place / SET_ASIDE))
         moved = [set_aside(folder) for folder in folders]
         subject = f"the {'snapshot' if checkpoint.source == SNAPSHOT else 'just-in-time checkpoint'}"
         subject += f" of step {checkpoint.step}"
@@ -159,7 +168,10 @@ class Catalog:
         self._delete_except([], self._survey())
 
     def store_earlier_results(self) -> None:
-        """Precedes a training, which may need the memory in which the keepers hold the snapshots of finished ones."""
+        """Moves the snapshots of finished trainings from the keepers to storage.
+
+        Call it before a training, which may need that memory.
+        """
         for other in self.training.others:
             if other.entry.is_over and other.entry.holds_snapshots and not other.is_running:
                 other.hosts = self.training.hosts
@@ -170,7 +182,10 @@ class Catalog:
                     warn("final_state", f"the last state of the previous training stays in memory: {error}")
 
     def move_snapshots_to_storage(self) -> None:
-        """Of an unfinished training, which the script has given up, nothing is stored."""
+        """Writes the snapshot of the training's final step to storage, and frees its snapshots in the keepers.
+
+        Nothing is stored of an unfinished training, which the script has given up.
+        """
         if self.keepers is None:
             return
         holdings = self._survey()
@@ -186,8 +201,13 @@ class Catalog:
             entry.holds_snapshots = False
 
     def delete_earlier_results(self) -> None:
-        """Follows the end of a training. A sweep would otherwise fill the disk with the final states of all others."""
-        for other in self.training.others if self.training.is_writer else ():
+        """Deletes the just-in-time checkpoints and snapshots of earlier trainings that are over.
+
+        Call it at the end of a training. A sweep would otherwise fill the disk with the final states of its trainings.
+        """
+        if not self.training.is_writer:
+            return
+        for other in self.training.others:
             is_earlier = other.entry.place <= self.training.entry.place
             if is_earlier and other.entry.is_over and other.entry.has_copies and not other.is_running:
                 other.hosts = self.training.hosts
@@ -197,19 +217,24 @@ class Catalog:
                         entry.has_copies = False
 
     def delete_before(self, step: int) -> None:
-        """Follows an ordinary checkpoint of `step`. It does not wait for the keepers, whose nodes may be dead."""
+        """Deletes the states before `step`, except the keepers' snapshots.
+
+        Call it after an ordinary checkpoint of `step`. It does not wait for the keepers, whose nodes may be dead.
+        """
         with contextlib.suppress(OSError):
             older = [each for each in jit_files.read_manifests(self.training.places).values() if each.step < step]
             _delete(self._stored_folders(name for manifest in older for name in manifest.folders))
         if self.keepers is not None:
-            threading.Thread(target=self._forget_before, args=(step,), name="slurm-ft delete", daemon=True).start()
+            threading.Thread(
+                target=self._delete_from_keepers_before, args=(step,), name="slurm-ft delete", daemon=True
+            ).start()
 
-    def _forget_before(self, step: int) -> None:
+    def _delete_from_keepers_before(self, step: int) -> None:
         with contextlib.suppress(*FAILURES):
             holdings = self._survey()
             manifests = holdings.manifests.get(self._key, {}).values()
             older = [manifest for manifest in manifests if manifest.step < step and not manifest.is_sharded]
-            self._forget(holdings, {name for manifest in older for name in manifest.folders})
+            self._delete_from_keepers(holdings, {name for manifest in older for name in manifest.folders})
 
 
 def _delete(folders: list[Path]) -> None:

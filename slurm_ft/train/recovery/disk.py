@@ -40,7 +40,10 @@ WRITTEN_LAST = ("trainer_state.json", "meta.pt", "latest")
 
 
 class CheckpointRecord(NamedTuple):
-    """Stored as a dictionary, so that the class can move. A new field needs a default."""
+    """What slurm-ft stores for an ordinary checkpoint, to verify and complete a resume from it.
+
+    It is stored as a dictionary, so that the class can move. A new field needs a default.
+    """
 
     step: int
     ranks: int
@@ -50,7 +53,10 @@ class CheckpointRecord(NamedTuple):
     conditions: dict[str, str]
 
     def differences(self, loaded: Fingerprint, ranks: int) -> list[str]:
-        """An optimizer's state may be divided differently among another number of ranks."""
+        """Returns the names of the tensors whose loaded values differ from this record.
+
+        With another number of ranks only the weights count, because an optimizer's state may be divided differently.
+        """
         compared = {name: sums for name, sums in self.fingerprint.items() if ranks == self.ranks or _is_weight(name)}
         return differences(compared, loaded)
 
@@ -60,7 +66,10 @@ def _is_weight(name: str) -> bool:
 
 
 class Checkpoints:
-    """All ranks call the methods that change the list of checkpoints. Only rank 0 touches files."""
+    """The journal's list of a training's ordinary checkpoints, and their records.
+
+    All ranks call the methods that change the list of checkpoints. Only rank 0 touches files.
+    """
 
     def __init__(self, training: JournaledTraining) -> None:
         self._training = training
@@ -69,7 +78,10 @@ class Checkpoints:
     # Saving
 
     def begin(self, step: int, path: str) -> None:
-        """Precedes any write of a checkpoint. From now on the path belongs to this training alone."""
+        """Claims `path` for this training, and makes the other trainings forget it.
+
+        Call it before any write of a checkpoint.
+        """
         if self.was_begun(step, path):
             return
         for other in self._training.others:
@@ -88,16 +100,16 @@ class Checkpoints:
             entry.overwritten |= path in entry.needs
 
     def add(self, step: int, path: str, record: CheckpointRecord | None, has_trained_weights: bool = True) -> None:
-        """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0.
+        """Records a written checkpoint from which training can resume. `record` is needed only in rank 0.
 
-        A checkpoint without the trained weights may have averaged ones. It ranks behind the others of its step.
+        A checkpoint without the trained weights may have averaged weights. It ranks behind the others of its step.
         """
         training = self._training
         others = [each for each in self._entry.checkpoints if each.path != path]
         if training.is_writer:
-            self._write_record(path, record)
+            self._replace_record(path, record)
             for _, forgotten in others[:-REMEMBERED_CHECKPOINTS]:
-                self._write_record(forgotten, None)
+                self._replace_record(forgotten, None)
         listed = others[-REMEMBERED_CHECKPOINTS:]
         position = len(listed)
         while not has_trained_weights and position and listed[position - 1].step == step:
@@ -111,7 +123,8 @@ class Checkpoints:
     def _record_file(self, path: str) -> Path:
         return self._training.folder / f"record-{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
 
-    def _write_record(self, path: str, record: CheckpointRecord | None) -> None:
+    def _replace_record(self, path: str, record: CheckpointRecord | None) -> None:
+        """Deletes the record of a checkpoint, and writes `record` in its place unless that is None."""
         file = self._record_file(path)
         try:
             file.unlink(missing_ok=True)  # if the write fails, an outdated record must not condemn the checkpoint
@@ -123,6 +136,7 @@ class Checkpoints:
     # Resuming
 
     def has(self, path: str) -> bool:
+        """Returns whether this training has written a checkpoint to `path`, or has begun to."""
         return any(each[1] == path for each in (*self._entry.checkpoints, *self._entry.begun))
 
     def belongs_to_another(self, path: str) -> bool:
@@ -149,7 +163,7 @@ class Checkpoints:
         return None
 
     def record(self, path: str) -> CheckpointRecord | None:
-        """Returns None for a checkpoint of an earlier release, or one that this training has not written."""
+        """Reads a checkpoint's record. Returns None if an earlier release or another training has written it."""
 
         def read() -> dict[str, Any]:
             with open_private(self._record_file(path)) as file:
@@ -161,11 +175,13 @@ class Checkpoints:
         return None
 
     def distribute_record(self, path: str) -> CheckpointRecord | None:
-        """Like `record`, but a collective. Each rank receives only its own entry of `small_state`, and none if the
-        number of ranks has changed."""
+        """Returns a checkpoint's record in all ranks. This is a collective.
+
+        Each rank receives only its own entry of `small_state`, and no entry if the number of ranks has changed.
+        """
         group = collectives.replica()
         whole = self.record(path) if group.rank == 0 else None
-        record = group.broadcast(lambda: whole and whole._replace(small_state=None))
+        record = group.broadcast(lambda: whole._replace(small_state=None) if whole else None)
         if record is None or record.ranks != group.size:
             return record
         entries = whole.small_state if whole else None
@@ -179,6 +195,7 @@ class Checkpoints:
 
 
 def _written_at(path: str) -> int | None:
+    """Returns the modification time in nanoseconds of the file that completes a checkpoint, or None without it."""
     for file in (*(os.path.join(path, name) for name in WRITTEN_LAST), path):
         if os.path.isfile(file):
             return os.stat(file).st_mtime_ns

@@ -44,9 +44,9 @@ class Given(NamedTuple):
     Attributes:
         name: Its directory, or its name in `keep`.
         settings: Its hyperparameters.
-        attributes: Further ones that a training may change, so they count only if the model has not been trained.
+        attributes: Hyperparameters that a training may change, so they count only if the model has not been trained.
         seed: The framework's own seed, if it has replaced the script's.
-        directories: Those that the script has chosen for its checkpoints.
+        directories: The directories that the script has chosen for its checkpoints.
         has_loaded: Whether the script has loaded a checkpoint by itself.
     """
 
@@ -64,7 +64,7 @@ def open_training(describe: Callable[[], Given]) -> JournaledTraining:
     """Returns the training that the caller starts. A collective, in which only rank 0 calls `describe`."""
 
     def claim() -> JournaledTraining:
-        claimed = claiming.claim(_start(describe()))
+        claimed = claiming.claim(_count_and_describe(describe()))
         claimed.hosts = hosts
         Catalog(claimed).store_earlier_results()
         return claimed
@@ -79,7 +79,10 @@ def open_training(describe: Callable[[], Given]) -> JournaledTraining:
 
 
 def require_own_draws(training: JournaledTraining) -> None:
-    """Precedes a start from the beginning. A collective, which raises if the replica needs new seeds."""
+    """Abandons the training, renews the seeds and raises if it has drawn a finished training's random numbers.
+
+    Call it in all ranks, before a training starts from the beginning.
+    """
     if training.repeats_draws:
         training.abandon()  # it has no state, and the next attempt may have other data
         seeds.renew()
@@ -90,7 +93,8 @@ def require_own_draws(training: JournaledTraining) -> None:
         )
 
 
-def _start(given: Given) -> claiming.TrainingStart:
+def _count_and_describe(given: Given) -> claiming.TrainingStart:
+    """Counts a new training of this process, and returns the description by which the journal finds its entry."""
     position = next(_positions)
     stage = _count_stage(given.modules)
     is_unseeded = seeds.is_default(torch.initial_seed()) if given.seed is None else None
@@ -117,14 +121,14 @@ def _start(given: Given) -> claiming.TrainingStart:
 
 
 def hyperparameters(values: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Returns those of an object's values that a restart does not change by itself."""
+    """Returns the public floats among an object's values, except those that a restart may change by itself."""
     floats = {str(name): value for name, value in values.items() if isinstance(value, float)}
     public = {name: value for name, value in floats.items() if not name.startswith("_")}
     return {prefix + name: str(value) for name, value in public.items() if abs(value) < MAX_HYPERPARAMETER}
 
 
 def choices(values: Mapping[str, Any], prefix: str) -> dict[str, str]:
-    """Returns those of a model's declared hyperparameters that choose between alternatives, as a search does."""
+    """Returns a model's declared hyperparameters that choose between alternatives, as a search does."""
     strings = {str(name): value for name, value in values.items() if isinstance(value, str)}
     chosen = {name: value for name, value in strings.items() if CHOICE.fullmatch(value)}
     return {prefix + name: value for name, value in chosen.items() if not OF_THE_ATTEMPT.search(name)}
@@ -138,7 +142,7 @@ def describe_weights(modules: Sequence[torch.nn.Module]) -> str:
 
 
 def _describe_model(modules: Sequence[torch.nn.Module]) -> str:
-    """Covers the classes of the layers, their sizes, and settings such as the probability of a dropout."""
+    """Returns a digest of the layers' classes, their sizes, and settings such as the probability of a dropout."""
     layers = (layer for module in modules for layer in module.modules())
     own = [(type(layer).__name__, _settings_of(layer)) for layer in layers]
     shapes = [list(each.shape) for each in _parameters(modules) if not torch.nn.parameter.is_lazy(each)]
@@ -146,7 +150,10 @@ def _describe_model(modules: Sequence[torch.nn.Module]) -> str:
 
 
 def _settings_of(layer: torch.nn.Module) -> str:
-    """Other packages' layers may describe their state as well."""
+    """Returns the `extra_repr` of a torch layer, and '' for any other layer.
+
+    Other packages' layers may describe their state as well.
+    """
     is_torchs = type(layer).extra_repr.__module__.startswith("torch.nn.")
     with contextlib.suppress(Exception):  # a wrapper may have removed an attribute
         return layer.extra_repr() if is_torchs else ""
@@ -154,13 +161,14 @@ def _settings_of(layer: torch.nn.Module) -> str:
 
 
 def _count_stage(modules: Sequence[torch.nn.Module]) -> int:
-    """Returns how often this process has trained the model before."""
+    """Records another training of the model, and returns how often this process has trained it before."""
     layers = [layer for module in modules for layer in module.modules() if list(layer.parameters(recurse=False))]
-    for layer in layers[-1:]:
-        stage = sum(key == id(layer) for key, _ in list(_trained))
-        _trained[id(layer), stage] = layer
-        return stage
-    return 0
+    if not layers:
+        return 0
+    last = layers[-1]
+    stage = sum(key == id(last) for key, _ in list(_trained))
+    _trained[id(last), stage] = last
+    return stage
 
 
 def _parameters(modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:

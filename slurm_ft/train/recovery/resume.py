@@ -44,8 +44,8 @@ class Store(NamedTuple):
 
     Attributes:
         candidates: Returns the complete states.
-        restore: Loads and verifies one. Returns it with the source from which this rank has it. Raises InvalidState.
-        discard: Takes one out of use, for a reason.
+        restore: Loads and verifies a state, or raises InvalidState. Returns it with this rank's actual source.
+        discard: Takes a state out of use, for a reason.
         can_reload: Whether another candidate can be loaded over a damaged one. Otherwise that takes a new attempt.
         remedy: What the user can do if its ordinary checkpoints do not verify.
     """
@@ -64,15 +64,19 @@ def newest(candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | 
 
 
 def _merit(candidate: Candidate) -> tuple[int, bool, bool, int]:
+    """Returns the sort key by which the best candidate is the largest."""
     return candidate.step, not candidate.misfit, candidate.status == SETTLED, PREFERENCE.index(candidate.source)
 
 
 def _verdict(candidate: Candidate, chosen: Candidate | None, not_before: int) -> str:
+    """Returns why a candidate was or was not chosen, for the debug log."""
     if chosen is None:
         return f"not chosen, because the program's own checkpoint leaves only step {not_before} or later"
     if candidate == chosen:
         return f"chosen, because step {chosen.step} is the newest"
-    why = "it is older" if candidate.step < chosen.step else candidate.misfit or "it loses the tie"
+    if candidate.step < chosen.step:
+        return "not chosen, because it is older"
+    why = candidate.misfit or "it loses the tie"
     return f"not chosen, because {why}"
 
 
@@ -112,27 +116,34 @@ class Recovery:
         self._offers |= dict.fromkeys(store.candidates(), store)
 
     def choose(self, not_before: int = 0) -> Candidate | None:
-        """Returns the newest state that has at least `not_before` updates. Stops the replica if it must not be used."""
+        """Chooses and returns the newest state that has at least `not_before` updates.
+
+        Discards the states that the controller has given up, except ordinary checkpoints. Stops the replica if the
+        newest state must not be used. With --force-resume, a state that does not fit is discarded instead.
+        """
         for candidate in [each for each in self._offers if each.source != DISK and self.is_given_up(each)]:
             self._discard(candidate, "training has kept failing after resuming from it")
         while (chosen := newest(self._offers, not_before)) and chosen.misfit:
-            self._require_force(chosen, chosen.misfit)
+            self._refuse_unless_forced(chosen, chosen.misfit)
             self._discard(chosen, chosen.misfit)
         self.chosen = chosen
         for candidate in sorted(self._offers, key=_merit, reverse=True):
             debug(f"candidate: {describe(candidate)}: {_verdict(candidate, chosen, not_before)}")
         if not self._offers:
             debug("candidate: none in these stores")
-        self._require_unchanged_result(chosen)
+        self._refuse_outdated_result(chosen)
         return chosen
 
     @property
     def step(self) -> int:
-        """That of the chosen state."""
+        """The step of the chosen state, or 0."""
         return self.chosen.step if self.chosen else 0
 
     def is_given_up(self, candidate: Candidate) -> bool:
-        """Returns whether the controller has given this state up. What fails after a training is not its fault."""
+        """Returns whether the controller has given this state up.
+
+        A finished training's state is never given up, because it is not to blame for what fails after the training.
+        """
         step = os.environ.get(env.GIVEN_UP_STEP)
         if not step or (self._training is not None and self._training.entry.finished is not None):
             return False
@@ -144,7 +155,7 @@ class Recovery:
         debug(f"dropped {describe(candidate)}: {why}")
         self._offers.pop(candidate).discard(candidate, why)
 
-    def _require_force(self, candidate: Candidate, misfit: str) -> None:
+    def _refuse_unless_forced(self, candidate: Candidate, misfit: str) -> None:
         if not self._is_forced:
             refusal.refuse(
                 f"{describe(candidate)} is the newest state, but {misfit}",
@@ -164,7 +175,7 @@ class Recovery:
                 self.resumed = store.restore(chosen)
                 break
             except InvalidState as error:
-                self._fall_back(chosen, store, error)
+                self._discard_and_fall_back(chosen, store, error)
         return self.resumed
 
     def reload(self) -> None:
@@ -172,11 +183,16 @@ class Recovery:
         assert self.chosen is not None
         self._offers[self.chosen].restore(self.chosen)
 
-    def _fall_back(self, failed: Candidate, store: Store, error: InvalidState) -> None:
+    def _discard_and_fall_back(self, failed: Candidate, store: Store, error: InvalidState) -> None:
+        """Discards an ordinary checkpoint that has failed to load, and chooses an older checkpoint.
+
+        Raises RuntimeError if that takes a new attempt, or if `failed` is unreadable or another kind of state. Stops
+        the replica if no checkpoint is left, or if this is the second fallback.
+        """
         if isinstance(error, StateUnavailable):  # a state that is really lost is not offered again
             raise RuntimeError(f"cannot read {describe(failed)}: {error}; the next attempt looks for it again")
         if isinstance(error, Misfit):
-            self._require_force(failed, str(error))
+            self._refuse_unless_forced(failed, str(error))
         if failed.source != DISK:
             self.reject(failed, str(error))
         self._discard(failed, str(error))
@@ -205,7 +221,7 @@ class Recovery:
     # Verifying
 
     def compare(self, current: Conditions) -> None:
-        """Takes this attempt's data and settings, as rank 0 sees them."""
+        """Notes how this attempt's data and settings differ from the recorded values. `current` is rank 0's view."""
         self._changes = changes(self.conditions, current)
         data = {name: value for name, value in current.items() if name.startswith(DATA)}
         if self._training is not None and self._training.has_other_draws:
@@ -213,13 +229,18 @@ class Recovery:
         self.conditions = dict(current)
 
     def verify(self) -> None:
-        """Precedes the first update. Stops a restart that would continue its state with other data or settings."""
+        """Stops a restart that would continue its state with other data or settings.
+
+        Otherwise records the start of the training in the journal. Call it before the first update.
+        """
         training = self._training
         resumed = self.resumed
         if training is None:
             return
-        self._require_unchanged_result(resumed)
-        redrawn = self._redrawn or (_redrawn_since(resumed, training) if resumed else [])
+        self._refuse_outdated_result(resumed)
+        redrawn = self._redrawn
+        if resumed and not redrawn:
+            redrawn = _redrawn_since(resumed, training)
         if resumed and redrawn and not self._is_forced:  # not even a resubmission means another split
             refusal.refuse(
                 f"{describe(resumed)} may be of another random split of the data: {redrawn[0]}",
@@ -227,11 +248,13 @@ class Recovery:
             )
         if resumed:
             conditions.require_no(self._changes, describe(resumed), training.has_same_files)
-        if resumed and resumed.source != DISK and not training.entry.submission and training.entry.released_key:
+        is_of_earlier_release = not training.entry.submission and training.entry.released_key
+        if resumed and resumed.source != DISK and is_of_earlier_release:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
         if not (self.is_requested or training.is_extended):
             self.warn_of_old_result()
-        is_repeated = training.may_be_repeated or training.entry.is_over or (training.entry.has_started and not resumed)
+        starts_over = training.entry.has_started and not resumed
+        is_repeated = training.may_be_repeated or training.entry.is_over or starts_over
         if training.is_writer:
             progress.report_training(is_repeated and not training.is_extended)
         self._changes = []
@@ -242,13 +265,17 @@ class Recovery:
         training = self._training
         return training is not None and training.is_old_result and not (training.is_extended or self.is_requested)
 
-    def _require_unchanged_result(self, resumed: Candidate | None) -> None:
-        """Without a resume, the script would train again. With one, it would save the old weights as its result."""
+    def _refuse_outdated_result(self, resumed: Candidate | None) -> None:
+        """Stops the replica if a resubmitted script would get a finished training's result despite a change.
+
+        Without slurm-ft's resume, the script would train again. With the resume, it would save the old weights as its
+        new result.
+        """
         training = self._training
         if not (resumed and training and training.is_writer) or self._is_forced:
             return
         if training.is_old_result and training.is_extended and not self.is_requested:
-            _require_only_longer(training)
+            _refuse_unless_only_longer(training)
         if not self._resumes_old_result():
             return
         if found := [*_changes_since_success(training), *self._changes]:
@@ -258,7 +285,10 @@ class Recovery:
             )
 
     def warn_of_old_result(self) -> None:
-        """A run that has failed after its training is not refused, because the edit may be to what has failed."""
+        """Warns that nothing is trained, if this training has finished in an earlier job.
+
+        A run that has failed after its training is not refused, because the edit may be to what has failed.
+        """
         resumed = self.resumed
         if resumed and self._training and not self.is_restart and resumed.step == self._training.entry.finished:
             finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
@@ -288,8 +318,11 @@ class Recovery:
         progress.report_phase("resumed" if lacking or doubt else "healed", source=resumed.source, step=step)
 
 
-def _require_only_longer(training: JournaledTraining) -> None:
-    """More steps at another learning rate are a new experiment, which must not take over the old one's checkpoints."""
+def _refuse_unless_only_longer(training: JournaledTraining) -> None:
+    """Stops the replica if an extended training differs in a setting other than its length.
+
+    More steps at another learning rate are a new experiment, which must not take over the old experiment's checkpoints.
+    """
     settings = {name: value for name, value in training.identity.settings.items() if name not in LENGTHS}
     if found := changes(training.entry.identity.settings, settings):
         refusal.refuse(
@@ -299,7 +332,10 @@ def _require_only_longer(training: JournaledTraining) -> None:
 
 
 def _redrawn_since(resumed: Candidate, training: JournaledTraining) -> list[str]:
-    """Other random numbers make a finished training look new. But its script may still resume from its checkpoint."""
+    """Returns how the data may have changed, if this training wrote `resumed` with other random numbers.
+
+    Other random numbers make a finished training look new. But its script may still resume from its checkpoint.
+    """
     new = training.identity
     for other in training.others:
         old = other.entry.identity
@@ -310,6 +346,7 @@ def _redrawn_since(resumed: Candidate, training: JournaledTraining) -> list[str]
 
 
 def _changes_since_success(training: JournaledTraining) -> list[str]:
+    """Returns what has changed, or may have, since the job in which the run succeeded."""
     success = training.submission.success
     assert success is not None
     if success.files is None:

@@ -21,7 +21,7 @@ class StoredStates:
         self.store = Store(self._candidates, self._restore, self._discard)
 
     def _candidates(self) -> list[Candidate]:
-        self.offered = collectives.replica().broadcast(self._catalog.candidates)
+        self.offered = collectives.replica().broadcast(self._catalog.prune_and_list)
         return self.offered
 
     def _restore(self, candidate: Candidate) -> Candidate:

@@ -65,7 +65,8 @@ def _initial_lineage() -> int:
 
 def step_of(value: int) -> int:
     """Returns the step of a version. A plain step is returned unchanged."""
-    return max(0, value // BASE or value)
+    step = value // BASE if value >= BASE else value
+    return max(0, step)  # the versions of step 0 may be negative
 
 
 class Quorum:
@@ -103,6 +104,7 @@ class FencedClient(ClientProxy):
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
 
     def request_quorum(self, *, step: int, **options: Any) -> Quorum:
+        """Requests a quorum with the version of this rank's state in place of its step."""
         is_untrained = not step and not self.lineage
         if is_untrained and options["init_sync"] and self._ranks > 1:
             self.lineage = _initial_lineage()
@@ -118,17 +120,17 @@ class FencedClient(ClientProxy):
 
     @property
     def _has_kept_training(self) -> bool:
-        """Whether its state comes from a running training, and not from a checkpoint."""
+        """Whether this rank's state comes from a running training, and not from a checkpoint."""
         if self._has_committed and not self.was_refused:
             return True
         return bool(self.quorum.lineage > 0 and self.quorum.heal)
 
     def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
         """Casts this rank's vote, or a veto if the quorum must not commit. Returns whether the step is committed."""
-        # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
+        # Any rank can veto, so rank 0 asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
             limit = default_timeouts().get("timeout", 60.0)
-            if reason := self._ask(step, min(timeout.total_seconds(), limit) / 2):
+            if reason := self._ask_controller(step, min(timeout.total_seconds(), limit) / 2):
                 print(f"slurm-ft: step {step} is not committed: {reason}", flush=True)
                 progress.report_vote_error(RuntimeError(reason))
                 vote = False
@@ -142,14 +144,14 @@ class FencedClient(ClientProxy):
             self.is_partly_healed = False
         return committed
 
-    def _ask(self, step: int, timeout: float) -> str:
-        """Returns why the quorum must not commit, or ''."""
+    def _ask_controller(self, step: int, timeout: float) -> str:
+        """Asks the controller to confirm the quorum, and records a refusal. Returns why it must not commit, or ''."""
         is_minority = self.quorum.replica_world_size < self._majority
-        may_go_on = not is_minority and self._has_kept_training
-        patience = MAJORITY_PATIENCE if may_go_on else math.inf
+        may_commit_without_reply = not is_minority and self._has_kept_training
+        patience = MAJORITY_PATIENCE if may_commit_without_reply else math.inf
         reason = refusal(self.quorum, step, timeout, patience, is_minority, self.hands_over)
         if reason == NO_REPLY:
-            return "" if may_go_on else reason
+            return "" if may_commit_without_reply else reason
         self.was_refused = bool(reason)
         return reason
 

@@ -98,7 +98,7 @@ def _check_process_group(sync: Any) -> None:
 
 
 def _check_fragments(sync: Any) -> None:
-    """Raises UsageError if a trained parameter is in two fragments, and warns of those that are in none."""
+    """Raises UsageError if a trained parameter is in two fragments, and warns of parameters that are in none."""
     trained = {parameter for parameter in parameters_of(SyncView(sync).inner_optimizer) if parameter.requires_grad}
     places: dict[torch.Tensor, str] = {}
     for fragment in fragments(sync):
@@ -167,10 +167,12 @@ class _RetryingHook:
         torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
 
     def after_step(self, *hook_args: Any) -> None:
+        """Counts a training step. At the end of an interval, runs the sync step and retries it if the vote fails."""
         with self._manager.local_step():
             syncs_before = self._manager.syncs
             self._hook(*hook_args)
-            if self._manager.syncs > syncs_before and not self._manager.committed:
+            has_voted = self._manager.syncs > syncs_before
+            if has_voted and not self._manager.committed:
                 self._handle_failed_vote(*hook_args)
 
     def _handle_failed_vote(self, *hook_args: Any) -> None:
@@ -190,7 +192,7 @@ class _RetryingHook:
                 self._manager.on_sync_event(SyncEvent.INTERVAL_DROPPED)
 
     def _retry_until_committed(self, *hook_args: Any) -> None:
-        """Stops after MAX_TRIES failed votes in a row that no link explains."""
+        """Repeats the sync step until it commits, or MAX_TRIES votes in a row have failed with no link to blame."""
         tries = 0
         while not self._manager.committed:
             self._manager.on_sync_event(SyncEvent.TRY_FAILED, self._manager.members)
@@ -202,9 +204,11 @@ class _RetryingHook:
             self._retry(*hook_args)
 
     def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
+        """Keeps the local weights that torchft discards after a failed vote, for `_retry`."""
         self._uncommitted = None if self._manager.committed else (fragment, weights)
 
     def _retry(self, *hook_args: Any) -> None:
+        """Restores the local weights that torchft has rolled back, and runs the sync step again."""
         if self._uncommitted is None:  # LocalSGD does not roll back
             self._sync.target.sync()
             return

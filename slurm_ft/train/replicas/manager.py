@@ -395,7 +395,7 @@ class Manager(ManagerBase):
         yield
         self.on_sync_event(SyncEvent.LOCAL_STEP_ENDED)
         if self._directory is not None:
-            self._directory.transport.has_local_state = False  # a later heal needs a newer one
+            self._directory.transport.has_local_state = False  # a later heal needs a newer copy
         self.offer_state()
 
     def _pause_for_move(self) -> None:
@@ -488,10 +488,13 @@ class Manager(ManagerBase):
         if not self._view.use_async_quorum and (absent := self._missing_members()):
             if self.errored() is None:  # after a failed heal, a member may still be ahead
                 self.on_sync_event(SyncEvent.TRY_REFUSED)
-            self._fail(f"{', '.join(absent)} may have committed, and is not in this quorum")
+            self._fail_step(f"{', '.join(absent)} may have committed, and is not in this quorum")
 
     def _begin_sync_step(self) -> None:
-        """Forgets the last sync step, and checks an interval's work before a peer can heal from it."""
+        """Forgets the last sync step, and checks an interval's work before a peer can heal from it.
+
+        In per-step training, a replica that is to move pauses here.
+        """
         self._aborted_groups.clear()
         if self.interval is None:
             self._pause_for_move()
@@ -519,7 +522,8 @@ class Manager(ManagerBase):
             self._joiner.before_first_quorum()
         self._server.start(self, NO_TIMEOUT)
 
-    def _fail(self, message: str) -> None:
+    def _fail_step(self, message: str) -> None:
+        """Logs `message`, makes this rank vote against the commit, and aborts the process group."""
         self._view.logger.warn(message)
         self.report_error(RuntimeError(message))
 
@@ -550,11 +554,11 @@ class Manager(ManagerBase):
         """Starts an all-reduce across replicas and returns its Work. Takes the arguments of
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
-        self._check_state()
+        self._fail_step_if_state_invalid()
         self._heal_barrier.before_collective()
         is_average = len(args) == 1 and "reduce_op" not in kwargs
         if self.interval is not None and is_average:
-            self._weigh(args[0].detach())
+            self._weigh_in_place(args[0].detach())
         if self.checks_gradients and self.errored() is None:
             self._gradients.add(self.current_step(), *args, **kwargs)
         return super().allreduce(*args, **kwargs)
@@ -562,7 +566,7 @@ class Manager(ManagerBase):
     def _sum(self, tensor: torch.Tensor) -> None:
         super().allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
 
-    def _weigh(self, tensor: torch.Tensor) -> None:
+    def _weigh_in_place(self, tensor: torch.Tensor) -> None:
         """Scales this replica's term of an average, so that only replicas with work of their own count."""
         if self.sync_step_state.weight is None:
             self._count_contributors(tensor.device)
@@ -573,6 +577,7 @@ class Manager(ManagerBase):
             tensor.mul_(weight)
 
     def _count_contributors(self, device: torch.device) -> None:
+        """Runs an all-reduce that counts the replicas with work of their own, and derives this replica's weight."""
         count = torch.tensor([float(self.contributes)], device=device)
         self._sum(count)
         contributors = count.item()
@@ -581,7 +586,9 @@ class Manager(ManagerBase):
             if self._guard is not None:
                 self._guard.require_finite_weights()
             if self.sync_step_state.has_outdated_weights:
-                self._give_up(TornStateError("this rank has only an old copy of the weights, and its donors are lost"))
+                self._fail_step_fatally(
+                    TornStateError("this rank has only an old copy of the weights, and its donors are lost")
+                )
         self.on_sync_event(SyncEvent.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
@@ -600,34 +607,43 @@ class Manager(ManagerBase):
             FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
         if self.sync_step_state.phase is SyncPhase.WARMING_UP:
+            # A warm-up has no quorum, and so nothing to vote on.
             self.on_sync_event(SyncEvent.VOTED, False)
             return False
 
-        self._check_state()
+        # Each of these checks may record an error, which makes this rank vote against the commit.
+        self._fail_step_if_state_invalid()
         if self.sync_step_state.fatal_error is not None:
             raise self.sync_step_state.fatal_error
-        self._check_gradients()
+        self._reject_nonfinite_gradients()
 
+        # torchft commits if the quorum has enough replicas, and no rank of this replica has recorded an error.
+        # A quorum that lacks a replica may also need the controller's confirmation (fencing.py).
         if not timeout and self._watchdog is not None:
             timeout = NO_TIMEOUT  # a slow heal looks like a hung rank here, so leave that to the hang detector
-        heals_before = self.heals
-        with self._committing_for_save():
+        heals_before = self.heals  # with an asynchronous quorum, torchft loads a peer's state during the vote
+        with self._waiving_minimum_for_save():
             committed = bool(super().should_commit(timeout=timeout))
         self.on_sync_event(SyncEvent.VOTED, committed)
 
         self._after_vote()
         if not committed:
-            self._consult_controller()
-        self._report_utilization(typical=committed and self.heals == heals_before)
+            self._diagnose_failed_vote()
+        is_typical_step = committed and self.heals == heals_before
+        self._report_utilization(is_typical_step)
         return committed
 
-    def _check_gradients(self) -> None:
+    def _reject_nonfinite_gradients(self) -> None:
+        """Votes against the commit if a replica's gradient is not finite. This may run an all-reduce."""
         is_checked = self.checks_gradients and self.errored() is None
         if is_checked and not self._gradients.accepts(self.is_participating(), self._sum):
             self.reject("a replica has a non-finite gradient")
 
-    def _consult_controller(self) -> None:
-        """Asks the controller whether a link has made the vote fail. This may wait for tests of the network."""
+    def _diagnose_failed_vote(self) -> None:
+        """Finds out whether a failed vote has left this replica partly healed, and whether a link is to blame.
+
+        The controller judges the links, and this may wait for its tests of the network.
+        """
         if self._failed_syncs is None or len(self.members) < 2:
             return
         with self._timer.waiting():
@@ -642,6 +658,7 @@ class Manager(ManagerBase):
             self._watchdog.limit.on_link_failure()
 
     def _after_vote(self) -> None:
+        """Tells the quorum client, the batch comparison, the watchdog and the provider that the vote is over."""
         self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
             self._digests.on_commit(len(self.members))
@@ -653,17 +670,19 @@ class Manager(ManagerBase):
                 self._provider.count_step()
 
     @contextlib.contextmanager
-    def _committing_for_save(self) -> Iterator[None]:
+    def _waiving_minimum_for_save(self) -> Iterator[None]:
         """Lets the enclosed vote commit with too few replicas, if a requested checkpoint needs that.
 
         A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
-        saves only after a commit may commit in it; one with `on_save` first gets the chance to save without.
+        saves only after a commit may commit in it. A program with `on_save` first gets the chance to save without a
+        commit.
         """
         minimum = self._view.min_replica_size
         saver = local_saver()
         if saver and saver.waiting and len(self.members) < RankInfo.from_environ().min_replicas:
             self._votes_before_save += 1
-            if saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1:
+            needs_commit_to_save = saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1
+            if needs_commit_to_save:
                 self._view.min_replica_size = 1
         try:
             yield
@@ -678,23 +697,28 @@ class Manager(ManagerBase):
                 work = self._timer.next()
                 utilization.meter.on_vote(work if typical else None)
 
-    def _check_state(self) -> None:
-        """Keeps a rank without a valid state out of the all-reduces, since its peers would commit the result."""
+    def _fail_step_if_state_invalid(self) -> None:
+        """Waits for the quorum, and fails the sync step if this rank's state is torn or outdated.
+
+        That keeps the rank out of the all-reduces, whose result its peers would commit.
+        """
         if self._view.quorum_future is not None:
             self.wait_quorum()
         transport = self._view.transport
         # A torn state may wait for another heal, unless the step would commit or the peers take it for their donor.
-        if getattr(transport, "torn", False) and (transport.asked_while_torn or self.errored() is None):
-            self._give_up(
+        is_torn = getattr(transport, "torn", False)
+        would_use_torn_state = is_torn and (transport.asked_while_torn or self.errored() is None)
+        if would_use_torn_state:
+            self._fail_step_fatally(
                 TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
             )
         try:
             fabric.require_closed()
             self._check_step()
         except RuntimeError as error:
-            self._give_up(error)
+            self._fail_step_fatally(error)
 
-    def _give_up(self, error: RuntimeError) -> None:
+    def _fail_step_fatally(self, error: RuntimeError) -> None:
         """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
         self.on_sync_event(SyncEvent.STATE_LOST, error)
         self.report_error(error)
@@ -719,7 +743,7 @@ class Manager(ManagerBase):
         would_start_over = not quorum.max_step and RankInfo.from_environ().is_restart
         is_confirmed = self._fence is not None  # the controller then knows who has a state
         if would_start_over and not is_confirmed and (others := self._live_outsiders()):
-            self._fail(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
+            self._fail_step(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
 
     def _live_outsiders(self) -> list[str]:
         """Returns the live replicas outside this quorum, which may hold the trained state.

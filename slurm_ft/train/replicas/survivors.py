@@ -50,7 +50,8 @@ SLOW_QUORUM = 1.0
 """Seconds that a rank waits for a quorum before it notifies its agent."""
 
 SLOW_SETUP = 15.0
-"""The same for its peers to connect. It exceeds a healthy setup, and the test of a link."""
+"""Seconds that a rank waits for its peers to connect before it notifies its agent. That is longer than a healthy setup,
+and than the test of a link."""
 
 
 class WatchedManager:
@@ -142,7 +143,7 @@ class WatchedManager:
     def abandon(self) -> None:
         """Aborts the process group for good, so that the caller can form another without waiting for `configure`.
 
-        If that is still running, it closes no connections, because it could not tell its own from the next group's.
+        A `configure` that is still running closes no connections, because it cannot tell its own from the next group's.
         """
         with self._lock:
             self._is_abandoned = True
@@ -205,8 +206,8 @@ _is_member = False  # as far as the agent knows
 def configure_aborted() -> bool:
     """Returns whether the process group that this thread is configuring has lost a member, and reports a long wait.
 
-    Only waits with a timeout poll this. That may exceed the hang timeout, so one silent link would otherwise get all
-    members restarted as hung.
+    Only waits that have a timeout call this. Their timeout may exceed the hang timeout, so without the report, one
+    silent link would get all members restarted as hung.
     """
     watched = getattr(_configuring, "watched", None)
     if watched is not None and time.monotonic() - _configuring.reported_at > SLOW_SETUP:
@@ -248,8 +249,11 @@ def waiting_since() -> float | None:
 
 
 def _report_changes(report: Send) -> None:
-    """Notifies the agent of each slow quorum, which suggests that another replica hangs, and when the last Manager is
-    gone. A script may just drop its Manager, and a finalizer must not take the channel's lock."""
+    """Notifies the agent of each slow quorum, and when the last Manager is gone. Runs forever, in its own thread.
+
+    A slow quorum suggests that another replica hangs. This polls, because a script may just drop its Manager, and a
+    finalizer must not take the channel's lock.
+    """
     reported = set[float]()
     while True:
         time.sleep(SLOW_QUORUM / 2)
@@ -258,7 +262,8 @@ def _report_changes(report: Send) -> None:
         if any(time.monotonic() - requested_at > SLOW_QUORUM for requested_at in waiting - reported):
             report("waits")
             reported = waiting
-        if waiting & reported and env.MAJORITY in os.environ:
+        still_waits = bool(waiting & reported)
+        if still_waits and env.MAJORITY in os.environ:
             report("asks")
 
 
@@ -330,6 +335,7 @@ def _wait_for_listener(address: str, deadline: float) -> None:
 
 
 def _watch(manager: Any, report: Send) -> None:
+    """Starts to track a new Manager's quorums and connections, and reports the Manager to the agent."""
     global _is_member
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)

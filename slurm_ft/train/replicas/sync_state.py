@@ -120,7 +120,9 @@ def _state_checked(state: SyncState) -> SyncState:
 
 def _contributors_counted(state: SyncState, contributors: float, participants: int) -> SyncState:
     """Makes up for torchft's division by all participants. Without a contributor, all terms count as they are."""
-    return replace(state, weight=state.contributes * participants / contributors if contributors >= 1 else 1.0)
+    if contributors >= 1:
+        return replace(state, weight=state.contributes * participants / contributors)
+    return replace(state, weight=1.0)
 
 
 def _state_lost(state: SyncState, error: RuntimeError) -> SyncState:
@@ -145,7 +147,7 @@ def _try_refused(state: SyncState) -> SyncState:
 
 
 def _try_failed(state: SyncState, members: frozenset[str]) -> SyncState:
-    """Requires the members of a failed quorum in the next ones, because one of them may have committed.
+    """Requires the members of a failed quorum in later quorums, because one of them may have committed.
 
     A refused try shows that none of its members is ahead. To require them again would block the run for as long as two
     late replicas miss each other.
@@ -156,11 +158,15 @@ def _try_failed(state: SyncState, members: frozenset[str]) -> SyncState:
 
 
 def _interval_dropped(state: SyncState) -> SyncState:
-    """Follows DiLoCo's rollback. All replicas train the interval again, also one that was just healed."""
+    """Lets this replica contribute after DiLoCo's rollback.
+
+    All replicas train the interval again, even a replica that was just healed.
+    """
     return replace(state, contributes=True)
 
 
 def _local_step_ended(state: SyncState) -> SyncState:
+    """Stops requiring the members of failed quorums, once a sync step has committed."""
     return replace(state, required_members=frozenset()) if state.committed else state
 
 

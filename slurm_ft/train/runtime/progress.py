@@ -41,7 +41,7 @@ MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
 TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
-"""Besides those with a step, the packets that show that their process is the rank (attachment.py)."""
+"""The packets that show that their process is the rank (attachment.py). So does any packet with a step."""
 
 
 def _to_scalar(value: Any) -> Any:
@@ -141,7 +141,7 @@ latest: dict[str, Any] = {}
 
 
 def channel() -> Channel | None:
-    """Returns this process's channel, or None outside a slurm-ft rank."""
+    """Returns this process's channel, or None outside a slurm-ft rank. The first call connects to the agent."""
     global _channel
     name = os.environ.get("SLURM_FT_SOCKET")
     if _channel is None and name:
@@ -222,7 +222,7 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
 
 @contextlib.contextmanager
 def saving() -> Iterator[None]:
-    """Reports the phase `checkpoint` between two trainings, and then the one in which the first has left the rank."""
+    """Reports the phase `checkpoint` for a save between two trainings, and then `finished` or `train` again."""
     has_finished = _phase == "finished"
     report_phase("checkpoint")
     try:
@@ -232,7 +232,7 @@ def saving() -> Iterator[None]:
 
 
 def report_load(source: str, step: int) -> None:
-    """Precedes the load of a state, so that the controller can count a crash during it."""
+    """Reports that a state is about to be loaded, so that the controller can count a crash during the load."""
     send("progress", phase="restore", loads=source, loads_step=step)
 
 

@@ -157,7 +157,10 @@ class TrainingState:
         optimizer.state[parameter][key] = value
 
     def discard_gathered(self) -> None:
-        """Precedes a load into the shards, in all ranks. FSDP2 would keep using what it has gathered."""
+        """Discards the parameters that FSDP2 has gathered, and would keep using.
+
+        Call it in all ranks, before a load into the shards.
+        """
         for module in self.modules:
             reshard(module)
 
@@ -168,12 +171,18 @@ class TrainingState:
 
     @functools.cached_property
     def _flag_owners(self) -> tuple[list[torch.nn.Parameter], list[torch.nn.Module]]:
-        """Listed once, because the flags are read at every step, and FSDP swaps a module's parameters meanwhile."""
+        """The parameters and the modules whose `requires_grad` and `training` flags are part of the state.
+
+        They are listed once, because the flags are read at every step, and FSDP swaps a module's parameters meanwhile.
+        """
         parameters = [parameter for module in self.modules for parameter in trained_parameters(module).values()]
         return parameters, [inner for module in self.modules for inner in module.modules()]
 
     def _trainable(self) -> str:
-        """Returns each parameter's `requires_grad`, which a training changes when it freezes or unfreezes layers."""
+        """Returns each parameter's `requires_grad`, which a training changes when it freezes or unfreezes layers.
+
+        Raises UnsupportedValue if a parameter in `frozen` has become trainable.
+        """
         parameters = self._flag_owners[0]
         flags = [parameter.requires_grad for parameter in parameters]
         if self.frozen and not self.frozen.isdisjoint(map(id, itertools.compress(parameters, flags))):
@@ -185,13 +194,15 @@ class TrainingState:
         return _bits([module.training for module in self._flag_owners[1]])
 
     def _load_flags(self, trainable: str, modes: str) -> None:
-        """Loads the results of `_trainable` and `_modes`. Those of an earlier release are empty."""
+        """Loads the results of `_trainable` and `_modes` if their lengths fit. An earlier release's flags are empty."""
         parameters, modules = self._flag_owners
-        for parameter, flag in zip(parameters, trainable if len(trainable) == len(parameters) else "", strict=False):
-            if parameter.requires_grad != (flag == "1"):
-                parameter.requires_grad_(flag == "1")
-        for module, flag in zip(modules, modes if len(modes) == len(modules) else "", strict=False):
-            module.training = flag == "1"
+        if len(trainable) == len(parameters):
+            for parameter, flag in zip(parameters, trainable, strict=True):
+                if parameter.requires_grad != (flag == "1"):
+                    parameter.requires_grad_(flag == "1")
+        if len(modes) == len(modules):
+            for module, flag in zip(modules, modes, strict=True):
+                module.training = flag == "1"
 
     def hyperparameters(self) -> list[list[State]]:
         return [
@@ -241,7 +252,10 @@ class TrainingState:
         }
 
     def load_own_values(self, values: State) -> None:
-        """Loads those of `own_values` that are present. Call it last: loading other parts may draw random numbers."""
+        """Loads the entries of `own_values` that are present.
+
+        Call it last: loading other parts may draw random numbers.
+        """
         if GROUPS in values:
             self.load_hyperparameters(values[GROUPS])
         if DATA in values:

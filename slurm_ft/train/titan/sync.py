@@ -47,7 +47,7 @@ class SyncManager(ft.Manager):
 
     replica = 0
     replicas = 1
-    """This replica's number, and how many there are with the absent ones."""
+    """This replica's number, and the number of replicas, including absent replicas."""
 
     data_ended = False
     """Whether the last commit has completed the pass over a finite dataset."""
@@ -80,12 +80,17 @@ class SyncManager(ft.Manager):
         return bool(saver and saver.requested)
 
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
-        """Exchanges before the vote, so that a failure fails it, and applies the results only after a commit."""
+        """Exchanges buffers, data positions and checkpoint requests, votes, and returns whether the step commits.
+
+        The exchange precedes the vote, so that its failure prevents the commit. Its results apply only after a commit.
+        """
         buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
         total = _flatten([*buffers, torch.ones(1)], self._device) if buffers else None
         if total is not None:  # its last element counts the replicas that have trained
-            sum_across(self, total if self.contributes else total.zero_())
+            if not self.contributes:
+                total.zero_()
+            sum_across(self, total)
         messages = self._gather(self._contribution().encode())
         if not super().should_commit(*args, **kwargs):
             return False
@@ -98,7 +103,7 @@ class SyncManager(ft.Manager):
         return True
 
     def _gather(self, message: bytes) -> dict[int, bytes]:
-        """Returns the message of each replica in the quorum."""
+        """Returns the message of each replica in the quorum, or nothing if the sync step has already failed."""
         lengths = torch.zeros(self.replicas, dtype=torch.int64, device=self._device)
         lengths[self.replica] = len(message)
         sizes = sum_across(self, lengths).tolist()

@@ -63,7 +63,10 @@ class StartMode(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
 
 
 def _call_profiler(method: Callable[..., object], *arguments: Any) -> None:
-    """All replicas write their profiles at the same step, so a full disk would end every holder of the state."""
+    """Calls a method of the profiler, and turns an OSError into a warning.
+
+    All replicas write their profiles at the same step, so a full disk would end every holder of the state.
+    """
     try:
         method(*arguments)
     except OSError as error:
@@ -169,8 +172,10 @@ class Trainer(TitanReplica):
             time.sleep(POLL_SECONDS)
 
     def _peers_are_ahead(self) -> bool:
-        """Returns whether peers have committed since this replica's restored state. Its local work is then lost, and it
-        should heal at once."""
+        """Returns whether peers have committed since this replica's restored state.
+
+        Its local work is then lost, and it should heal at once.
+        """
         manager = self.manager
         if manager is None:
             return False
@@ -256,6 +261,7 @@ class Trainer(TitanReplica):
         return start
 
     def _load(self, recovery: Recovery) -> None:
+        """Overwrites the state with the chosen checkpoint, if any, and sets the counters and schedules to its step."""
         self._kept_state.kept.begin()  # the live state is inconsistent while a checkpoint is loaded into it
         self._kept_state.pending = False
         loaded = recovery.restore()
@@ -300,7 +306,8 @@ class Trainer(TitanReplica):
                     raise
                 logger.info("another replica has finished the run during this one's state transfer")
                 return False
-            if self._finish_step():
+            has_synced = self._finish_step()
+            if has_synced:
                 if self._peers_finished():
                     logger.info("another replica has finished the run; this one stops at step %d", self.step)
                     return False
@@ -315,7 +322,9 @@ class Trainer(TitanReplica):
     def _handle_commit(self, manager: SyncManager) -> bool:
         """Makes the current step the one to roll back to. Returns whether a checkpoint has replaced the state."""
         self._found_no_donor = self._late and self.group.broadcast(lambda: not self.heal_count())
-        resumed = self._found_no_donor and self._resume()
+        resumed = False
+        if self._found_no_donor:
+            resumed = self._resume()
         if not resumed and not manager.data_ended:
             # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
             # in a second quorum are assumed to be in their first interval.
@@ -328,7 +337,8 @@ class Trainer(TitanReplica):
 
     def _handle_failed_commit(self) -> None:
         """Rolls back to the last commit. LocalSGD cannot roll back, and schedules the sync step again instead."""
-        if self.sync is None or fragments(self.sync):
+        can_roll_back = self.sync is None or bool(fragments(self.sync))  # per-step training, or DiLoCo
+        if can_roll_back:
             if self._was_healed:
                 self.committed_step = self._boundary_before  # roll back to the same step as the donor
             logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
@@ -345,8 +355,10 @@ class Trainer(TitanReplica):
         time.sleep(SYNC_RETRY_DELAY)
 
     def _peers_finished(self) -> bool:
-        """Returns whether the peers have finished the run. Checks only after a failed commit, or if a late replica
-        found no donor."""
+        """Returns whether the peers have finished the run.
+
+        It checks only after a failed commit, or if a late replica found no donor.
+        """
         manager = self.manager
         assert manager is not None
         if manager.committed and not self._found_no_donor:
@@ -402,6 +414,7 @@ class Trainer(TitanReplica):
             self._sync_now()
 
     def _sync_now(self) -> None:
+        """Runs the sync step at once, by calling torchft's optimizer hook until it has voted."""
         sync = SyncView(self.sync)
         if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
             sync.skip_to_sync()
@@ -486,6 +499,7 @@ class Trainer(TitanReplica):
         return range(self._boundary_before + 1, self.step + 1)
 
     def _after_commit(self, data_ended: bool) -> None:
+        """Reports the progress, and saves and validates if that is due. The first call also sets the timeouts."""
         if not self._warm:
             self._warm = True
             timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
@@ -498,8 +512,9 @@ class Trainer(TitanReplica):
         self._data_ended = data_ended
         report(tokens=self.dataloader.tokens[self.manager.replica if self.manager else 0])
         if self.should_continue_training():
-            may_end = self.manager is not None and self.manager.agreement.request  # the job, with this checkpoint
-            if may_end or self._counted_quorum != self._logged_quorum:
+            job_may_end = self.manager is not None and self.manager.agreement.request  # after the requested checkpoint
+            is_new_quorum = self._counted_quorum != self._logged_quorum
+            if job_may_end or is_new_quorum:
                 self._report_batches()
             self._storage.save_if_due(self._last_interval)
             self._validate_if_due()
@@ -533,6 +548,7 @@ class Trainer(TitanReplica):
     # -- end
 
     def _finish(self) -> None:
+        """Returns to the weights that all replicas share, validates them if that is due, and finishes the saves."""
         if self.step < self.config.training.steps:
             logger.warning("the dataset ended at step %d of %d", self.step, self.config.training.steps)
         self._report_batches()

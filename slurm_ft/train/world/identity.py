@@ -95,7 +95,11 @@ class Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Match:
-    """`key` is that of the recognized training, or "". `in_doubt` are those that cannot be told from the new one."""
+    """The result of `recognize`.
+
+    `key` is the key of the recognized training, or "". `in_doubt` has the keys of the trainings that cannot be told
+    from the new training.
+    """
 
     key: str = ""
     in_doubt: Collection[str] = ()
@@ -103,6 +107,7 @@ class Match:
 
 
 def recognize(new: Identity, known: Sequence[Known]) -> Match:
+    """Returns which of the `known` trainings `new` is, by the table in the module's docstring."""
     named = [each for each in known if each.identity.name == new.name]
     alike = _tell_apart(new, [each for each in named if _has_same_settings(each, new)])
     waiting = [each for each in alike if not each.is_claimed]
@@ -151,7 +156,7 @@ def _has_same_settings(known: Known, new: Identity) -> bool:
 
 
 def _tell_apart(new: Identity, alike: list[Known]) -> list[Known]:
-    """Returns those of several trainings that are still like `new` once its other features are considered.
+    """Returns the trainings that are still like `new` once its other features are considered.
 
     Initial weights are no such feature. If a command skips a training, the next one draws its random numbers.
     """
@@ -171,7 +176,11 @@ def _tell_apart(new: Identity, alike: list[Known]) -> list[Known]:
 
 
 def _could_be(known: Known, new: Identity) -> bool:
-    """A restart must come back to the interrupted training. A finished one looks much like the next of a sweep."""
+    """Returns whether `new` may be the `known` training, given that their names and settings match.
+
+    A restart must come back to an interrupted training, so the same data suffices. A finished training looks much like
+    the next training of a sweep, so it must be extended, or have the same inputs, weights and IDs.
+    """
     old = known.identity
     if changes(old.data, new.data):
         return False
@@ -186,6 +195,7 @@ def _may_be_skipped(known: Known, new: Identity) -> bool:
 
 
 def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[Known]) -> Known | None:
+    """Returns the training that a resubmission or a chain's next job continues despite changes (rows 6 and 7)."""
     left = [each for each in named or known if not each.is_claimed]
     if len(left) != 1 or not (left[0].is_resubmitted or _has_other_job_id(left[0].identity, new)):
         return None
@@ -206,7 +216,10 @@ def _has_other_job_id(old: Identity, new: Identity) -> bool:
 
 
 def _changes_swept_setting(new: Identity, old: Identity, named: Sequence[Known]) -> bool:
-    """If the trainings of a name differ in a setting, a new value of it may be one more training."""
+    """Returns whether `new` changes a setting in which the trainings of its name differ.
+
+    A new value of such a setting may be one more training of a sweep.
+    """
     peers = [each.identity.settings for each in named if each.identity.stage == old.stage]
     changed = (name for name, value in new.settings.items() if old.settings.get(name, value) != value)
     return any(len({settings.get(name) for settings in peers}) > 1 for name in changed if name not in LENGTHS)

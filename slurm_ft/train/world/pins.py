@@ -55,12 +55,15 @@ class Read(NamedTuple):
 
     @property
     def has_copy(self) -> bool:
-        """A link such as `latest` that now leads elsewhere means another file, and not an edit."""
+        """Whether the file is pinned, and its path still leads to the same target.
+
+        A link such as `latest` that now leads elsewhere means another file, and not an edit.
+        """
         return self.is_pinned and (not self.target or self.target == os.path.realpath(self.path))
 
 
 def stamp_of(path: str) -> list[int]:
-    """Returns [] unless this is a regular file."""
+    """Returns the size and modification time of a regular file, and [] for anything else."""
     with contextlib.suppress(OSError, ValueError):
         status = os.stat(path)
         if stat.S_ISREG(status.st_mode):

@@ -193,7 +193,7 @@ def describe_variables(script: str) -> list[str]:
 
 
 def read_script(path: str) -> str:
-    """Returns "" unless this is a regular file: a pipe can be read only once."""
+    """Returns the text of a regular file, and "" for anything else: a pipe can be read only once."""
     if os.path.isfile(path):
         with contextlib.suppress(OSError), open(path, errors="replace") as script:
             return script.read()

@@ -76,7 +76,10 @@ class ReadRecorder:
         self._directories: Counter[str] = Counter()
 
     def install(self, command: Sequence[str]) -> None:
-        """`command` is the Python command line, from the script, `-m` or `-c` on."""
+        """Records the preloaded modules and the config files that `command` names, and starts to observe reads.
+
+        `command` is the Python command line, from the script, `-m` or `-c` on.
+        """
         for module in list(sys.modules.values()):  # the zygote may have imported a checkout of a framework
             file = vars(module).get("__file__") if isinstance(module, type(sys)) else None
             if isinstance(file, str) and is_module(file) and self._locations.is_own(file):
@@ -109,7 +112,7 @@ class ReadRecorder:
     def _record(self, path: str, is_raw: bool) -> None:
         known = self.reads.get(path)
         if known is None:
-            read = self._first_read(path, is_raw)
+            read = self._pin_on_first_read(path, is_raw)
         elif self._locations.is_code(path) or not known.is_pinned:
             return
         elif known.times < MAX_READS and stamp_of(path) == known.stamp:
@@ -120,8 +123,11 @@ class ReadRecorder:
         if read.stamp or known:
             self._pins.add(read)
 
-    def _first_read(self, path: str, is_raw: bool) -> Read:
-        """A read without a stamp gets neither a copy nor a warning."""
+    def _pin_on_first_read(self, path: str, is_raw: bool) -> Read:
+        """Copies a file if it can be pinned, and returns the record of its first read.
+
+        A read without a stamp gets neither a copy nor a warning.
+        """
         is_code = self._locations.is_code(path)
         if not is_code:
             self._directories[os.path.dirname(path)] += 1
@@ -147,7 +153,10 @@ def record_writes(pins: Pins, locations: Locations, recorded: Container[str]) ->
             pins.note_written(path)
 
     def note(file: Any, *_: object) -> None:
-        """A new file has no copy, which spares the file system a marker for each file of a checkpoint."""
+        """Marks a tracked file as written by the run, if it exists already.
+
+        A new file has no copy. Skipping it spares the file system a marker for each file of a checkpoint.
+        """
         path = os.path.abspath(observer.path_of(file) or "")
         is_tracked = is_module(path) or is_config(path) or path in recorded
         if is_tracked and not is_paused() and os.path.exists(path):

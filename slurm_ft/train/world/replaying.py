@@ -52,7 +52,7 @@ class Replayer:
         return (self._locations.is_code(path) or is_repeated_read) and self._pins.has_changed(read) and read.has_copy
 
     def _copy_to_read(self, file: Any) -> str:
-        """Returns the copy to read in place of `file`, or ''."""
+        """Counts a read of `file`, and returns the copy to read in its place, or ''."""
         if recording.is_paused() or not observer.is_path(file):
             return ""
         if os.path.basename(os.fsdecode(file)) not in self._names:  # the quick test, since every open() comes here
@@ -84,7 +84,10 @@ class Replayer:
         return ""
 
     def _before_overwrite(self, file: str) -> None:
-        """The program may write back what it has read from the copy, and so undo the change."""
+        """Backs up an edited file that the program is about to overwrite after reading its copy, and warns.
+
+        The program may write back what it has read from the copy, and so undo the change.
+        """
         path = os.path.abspath(file)
         if path not in self._outdated:
             return

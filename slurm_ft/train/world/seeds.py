@@ -90,7 +90,7 @@ def restored_nothing(step: int) -> None:
 
 
 def warn_of_own_generators() -> None:
-    """Follows a resume that has restored none of the program's own generators."""
+    """Warns that the program's own generators start over. Call it after a resume that has restored none of them."""
     if _own_generators and _log is not None and RESTORED in _log.this.marks:
         warn(
             "own_generators",
@@ -176,7 +176,10 @@ def _seed_torch(torch: ModuleType) -> None:
 
 
 def _is_library(caller: FrameType) -> bool:
-    """Libraries use a `random.Random()` of their own for names that must be new, as tempfile and datasets do."""
+    """Returns whether the calling code belongs to Python or to an installed package.
+
+    Libraries use a `random.Random()` of their own for names that must be new, as tempfile and datasets do.
+    """
     return is_installed(caller.f_code.co_filename)
 
 

@@ -28,7 +28,10 @@ replay_in_child({identity!r}, {script!r}, {has_started})
 
 
 def install(command: Sequence[str]) -> str:
-    """Returns the process's identity, or ''. `command` is the Python command line, from the script, `-m` or `-c` on."""
+    """Seeds this process, and pins or replays its files. Returns its identity, or ''.
+
+    `command` is the Python command line, from the script, `-m` or `-c` on.
+    """
     if not os.environ.get(env.SEED):  # no head has started this run
         return ""
     try:
@@ -45,7 +48,10 @@ def install(command: Sequence[str]) -> str:
 
 
 def _pin_files(identity: str, command: Sequence[str]) -> None:
-    """Rank 0 records the reads for all. Another rank does so only for a process that rank 0 has not started yet."""
+    """Serves the copies of earlier attempts, and starts to record this process's reads and writes.
+
+    Rank 0 records the reads for all. Another rank does so only for a process that rank 0 has not started yet.
+    """
     pins = Pins(os.environ, identity)
     locations = Locations(os.environ, command[0])
     earlier = {} if os.environ[env.ATTEMPT] == "1" else retry(pins.earlier_reads, timeout=STORAGE_TIMEOUT)

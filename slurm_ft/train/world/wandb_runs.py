@@ -32,7 +32,10 @@ def watch() -> None:
 
 
 def _hide_from_children(*_: object) -> None:
-    """The program can still read the ID. But a child without the hooks would log to this rank's run."""
+    """Removes the assigned ID from the environment that child processes inherit.
+
+    The program can still read the ID. But a child without the hooks would log to this rank's run.
+    """
     if _assigned_id():
         os.unsetenv(env.WANDB_ID)
 

@@ -2,8 +2,8 @@
 
 The replica's nodes form a ring, and the pieces are cut into as many *segments*. A node saves its own segment and the
 next one, so each ends up on two nodes without crossing the network. The node then goes on around the ring, until it
-comes to a segment that both its nodes have. Those are alive, and see to what follows. So nobody waits for a dead node,
-and a single survivor saves everything.
+comes to a segment that both its nodes have. These two nodes are alive, and save the following segments. So nobody waits
+for a dead node, and a single survivor saves everything.
 
 Within a node, each rank begins with its own stripe of a segment, and then saves what is still missing.
 """
@@ -50,9 +50,11 @@ class Ring:
         return pieces[position :: len(self.nodes)]
 
     def owners(self, position: int) -> list[str]:
+        """Returns the nodes that always save the segment at `position`."""
         return [self.nodes[position - back] for back in range(COPIES)]
 
     def tour(self) -> list[int]:
+        """Returns the positions of all segments, in the order in which this node saves them."""
         return [(self.position + offset) % len(self.nodes) for offset in range(len(self.nodes))]
 
 
@@ -83,7 +85,10 @@ class HandOver:
         self._has_staggered = False
 
     def run(self, small_pieces: Mapping[str, bytes]) -> None:
-        """`small_pieces` are those that only a few ranks have. Raises OSError, or an error of `content`."""
+        """Saves the pieces to the keeper, or to storage if the keeper is absent, full or fails.
+
+        `small_pieces` are the pieces that only a few ranks have. Raises OSError, or an error of `content`.
+        """
         if self._keeper is not None:
             try:
                 self._save_all(small_pieces)
@@ -107,13 +112,16 @@ class HandOver:
             if segment and count >= COPIES and self._is_safe(segment, position):
                 break
             size = self._manifest.size * len(segment) // len(pieces)
-            self._save_segment(self._target(f"segment-{position}", size + self._headroom(size)), segment, count == 0)
+            target = self._target(f"segment-{position}", size + self._headroom(size))
+            self._save_segment(target, segment, is_own=count == 0)
         self._storage.finish()
 
     def _target(self, part: str, size: int) -> PieceTarget:
+        """Asks the keeper to admit `size` bytes. Returns the keeper if it does, and otherwise the storage."""
         return self._keeper if self._keeper is not None and self._keeper.admits(part, size) else self._storage
 
     def _save_segment(self, target: PieceTarget, segment: Sequence[str], is_own: bool) -> None:
+        """Saves the missing pieces of a segment, beginning with this rank's stripe."""
         stripe = list(segment[self._ring.local_rank :: self._ring.local_ranks])
         rest = sorted(set(segment) - set(stripe))
         self._random.shuffle(rest)  # so that two survivors rarely take the same piece
@@ -126,6 +134,7 @@ class HandOver:
                 target.put(piece, self._content(piece))
 
     def _is_safe(self, segment: Sequence[str], position: int) -> bool:
+        """Returns whether the keepers of both nodes that own a segment have all its pieces."""
         keepers = self._catalog.keepers
         if keepers is None or self._keeper is None:
             return False

@@ -34,7 +34,10 @@ _result: dict[str, Any] = {}
 
 
 def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
-    """`early()` writes a checkpoint that may not be needed, and lets training continue."""
+    """Has `writer` called on the agent's command, a crash, an NCCL error or SIGTERM.
+
+    `early()` writes a checkpoint that may not be needed, and lets training continue.
+    """
     _writers.append(writer)
     _early_writers[writer] = early
     progress.COMMANDS["early_jit"] = lambda _: _write_early()
@@ -56,12 +59,18 @@ def call_before_stop(callback: Callable[[], None]) -> None:
 
 
 def prepare_for_stop() -> None:
-    """Starts what precedes a stop, in a rank that would exit before the agent asks for it. The exit waits."""
+    """Starts the writers and the `call_before_stop` callbacks in a thread, for which the exit waits.
+
+    It is for a rank that would exit before the agent's command arrives.
+    """
     threading.Thread(target=_on_command, args=({},), name="slurm-ft checkpoint", daemon=False).start()
 
 
 def _wait_for_command() -> None:
-    """A rank that exits before it has answered would count as a failed checkpoint."""
+    """Delays the exit until a running command of the agent is done.
+
+    A rank that exits before it has answered would count as a failed checkpoint.
+    """
     with _command_lock:
         pass
 
@@ -101,7 +110,10 @@ def write_now(is_final: bool = False) -> None:
 
 
 def _write_early() -> None:
-    """Reports nothing to the agent. If the ranks are stopped after all, `write_now` finds its work done."""
+    """Writes checkpoints in case an unreachable node is lost, and lets training continue.
+
+    It reports nothing to the agent. If the ranks are stopped after all, `write_now` finds its work done.
+    """
     print("slurm-ft: a node is unreachable; writing a just-in-time checkpoint in case it is lost", file=sys.stderr)
     for write in list(_early_writers.values()):
         try:
@@ -111,6 +123,7 @@ def _write_early() -> None:
 
 
 def _write() -> JitResult:
+    """Calls all writers, which may stop the training for good. Returns the result for the agent, with any error."""
     started = reported = time.monotonic()
 
     def tick() -> None:

@@ -25,7 +25,10 @@ class MemoryRequest(NamedTuple):
 
 
 class MemoryBudget(NamedTuple):
-    """`shortage` says why there are fewer copies than the run would keep. 0 copies means no snapshots."""
+    """The number of nodes on which each snapshot fits.
+
+    `shortage` says why there are fewer copies than the run would keep. 0 copies means no snapshots.
+    """
 
     copies: int
     shortage: str = ""
@@ -43,6 +46,7 @@ def decide(requests: list[MemoryRequest]) -> MemoryBudget:
 
 
 def _shortage(requests: list[MemoryRequest], copies: int) -> str:
+    """Returns why this many copies do not fit, or "" if they do."""
     shares: Counter[str] = Counter()
     for request in requests:
         shares[request.host] += request.size

@@ -29,7 +29,7 @@ class Listed(NamedTuple):
 
     tensors: dict[str, torch.Tensor]
     layout: MemoryLayout
-    """That of `cut`."""
+    """The layout of the tensors that `cut` returns."""
     slices: Slices
     sampled: list[str]
     """Some weights, by which a write during the copy is noticed. The last one is copied last."""
@@ -76,7 +76,10 @@ class Contents:
         self._names = []
 
     def list(self) -> Listed:
-        """Runs in the training thread. Buffers are copied on their device, because a forward pass may write them."""
+        """Returns the current tensors and their layout. Call it in the training thread.
+
+        Buffers are copied on their device, because a forward pass may write them.
+        """
         originals = self._sources.tensors()
         tensors = {name: local(tensor).detach() for name, tensor in originals.items()}
         signatures = [(tensor.dtype, tensor.shape, tensor.stride()) for tensor in tensors.values()]

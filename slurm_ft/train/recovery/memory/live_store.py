@@ -51,7 +51,7 @@ class LiveStore(StateStore):
         self.sources = sources
 
     def candidates(self) -> list[Candidate]:
-        """Returns the previous process's state, if it is consistent. Its memory is reused either way."""
+        """Claims the previous process's state, and returns it if it is consistent. Its memory is reused either way."""
         descriptors = self.claim()
         if not descriptors:
             self.reasons.append("the keeper has no live state")
@@ -91,13 +91,13 @@ class LiveStore(StateStore):
             else:
                 self.sources.add_optimizer_tensor(Entry(name, "", (), (), 0, False), value)
         self.sources.storage_replaced()
-        self._split(self.sources.tensors())  # decides `_lockstep` before the first write
+        self._split_and_set_lockstep(self.sources.tensors())  # decides `_lockstep` before the first write
         return record
 
     def move_to_keeper(self) -> None:
         """Moves the tensors into the keeper's memory. Call it before the first forward pass, which may cache their
         addresses."""
-        tensors, inline = self._split(self.sources.tensors())
+        tensors, inline = self._split_and_set_lockstep(self.sources.tensors())
         record_bytes = len(encode(self.sources.record())) + sum(200 + 2 * tensor.nbytes for tensor in inline.values())
         self._ensure_resident(tensors, record_bytes)
 
@@ -110,7 +110,7 @@ class LiveStore(StateStore):
 
     def commit(self, tensors: Tensors, record: dict[str, Any]) -> None:
         """Stores the record and the buffers, and marks the tensors as consistent."""
-        tensors, inline = self._split(tensors)
+        tensors, inline = self._split_and_set_lockstep(tensors)
         if self._lockstep:
             self.begin()
         # Reused memory may hold tensors of an earlier process that this one has not created yet.
@@ -129,8 +129,8 @@ class LiveStore(StateStore):
             self._live.close()
             self._live = None
 
-    def _split(self, tensors: Tensors) -> tuple[Tensors, Tensors]:
-        """Returns the tensors for live memory and those for the record.
+    def _split_and_set_lockstep(self, tensors: Tensors) -> tuple[Tensors, Tensors]:
+        """Returns the tensors for live memory and the tensors for the record, and updates `_lockstep`.
 
         The host runs ahead of a GPU, so small host tensors need one copy per step and go into the record. DiLoCo's
         weights of the last sync step change in stream order, like GPU tensors. Any other host tensor needs `_lockstep`.
@@ -154,7 +154,7 @@ class LiveStore(StateStore):
         written."""
         if self._live is None or not self._live.memories[0].fits(record_bytes):
             old = self._live
-            self._live = self._allocate(tensors, record_bytes)
+            self._live = self._drop_and_allocate(tensors, record_bytes)
             self._registered = False
             if old is not None:
                 old.close()  # its tensors keep the mapping alive until they have moved
@@ -181,7 +181,8 @@ class LiveStore(StateStore):
             self._registered = True
         return live
 
-    def _allocate(self, tensors: Tensors, record_bytes: int) -> Live:
+    def _drop_and_allocate(self, tensors: Tensors, record_bytes: int) -> Live:
+        """Drops the keeper's entry, if there is live memory already, and allocates a segment for the host tensors."""
         if shared := overlapping(tensors):
             raise InvalidState(f"{shared[0]} and {shared[1]} share memory: use --keeper snapshot")
         if self._live is not None:

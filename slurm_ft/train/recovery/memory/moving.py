@@ -19,11 +19,13 @@ _open: weakref.WeakSet[MovingState] = weakref.WeakSet()
 
 
 class _Agreement:
-    """Finds a training step at which all ranks know of a request. The last one to learn of it names the step, far
-    enough ahead for the others to read it (see step_agreement.py). The store is not used until there is a request.
+    """The ranks' agreement on a training step at which all of them know of a request.
 
-    A snapshot needs all ranks, and they learn at different times that a request was called off. So one that all of
-    them have seen is carried out in any case.
+    The last rank to learn of the request names the step, far enough ahead for the others to read it (see
+    step_agreement.py). The store is not used until there is a request.
+
+    A snapshot needs all ranks, and they learn at different times that a request was called off. So a request that
+    all of them have seen is carried out in any case.
     """
 
     def __init__(self) -> None:
@@ -101,7 +103,10 @@ class MovingState:
         return request
 
     def _serve_stops(self) -> None:
-        """Begins with the first update. Until then, a stop has nothing to wait for."""
+        """Announces that this state answers a stop with a snapshot, and makes the rank outlive a preemption.
+
+        That begins with the first update. Until then, a stop has nothing to wait for.
+        """
         if not self.serves_stops:
             self.serves_stops = True
             sigterm.watch()

@@ -28,7 +28,7 @@ SUPERSEDING_CHECKPOINTS = 2
 also complete in all ranks by then."""
 
 Fingerprints = dict[str, int]
-"""Of a rank's replicated tensors (slices.py), by their process group."""
+"""The fingerprints of a rank's replicated tensors (slices.py), by their process group."""
 
 
 def are_equal(ranks: list[Fingerprints]) -> bool:
@@ -46,12 +46,12 @@ class SnapshotStatus(NamedTuple):
         duration: How long that snapshot has taken.
         since_snapshot: The time since its end, or since the training's first step.
         since_checkpoint: The time since the last ordinary checkpoint.
-        checkpoints: The number of those since the last snapshot.
+        checkpoints: The number of ordinary checkpoints since the last snapshot.
         step_seconds: The mean time of a step since the last meeting, or 0.
-        fingerprints: A rank's, of the last snapshot.
-        has_drifted: Whether those differ between the ranks, which makes it unusable.
+        fingerprints: A rank's fingerprints of the last snapshot.
+        has_drifted: Whether the fingerprints differ between the ranks, which makes that snapshot unusable.
         error: Why no snapshot can be taken any more.
-        copy_error: Why the last one is not on a second node.
+        copy_error: Why the last snapshot is not on a second node.
     """
 
     running: float | None = None
@@ -84,12 +84,15 @@ class SnapshotStatus(NamedTuple):
 
 
 class SnapshotSchedule:
-    """With `every`, each multiple of it gets a snapshot, for which training waits if need be. Otherwise none waits."""
+    """The steps at which the ranks meet and take snapshots.
+
+    With `every`, each multiple of it gets a snapshot, for which training waits if need be. Otherwise no step waits.
+    """
 
     def __init__(self, every: int | None) -> None:
         self.every = every
         self.duration = 0.0
-        """That of the last snapshot, or an estimate."""
+        """The duration of the last snapshot, or an estimate."""
         self.fastest: float | None = None
         """The shortest duration that has been measured."""
         self.commits = 0
@@ -101,13 +104,13 @@ class SnapshotSchedule:
         return PAUSE_FACTOR * self.duration
 
     def estimate(self, size: int, measured: float | None) -> None:
-        """Takes the bytes of the largest rank's snapshot, and the duration in an earlier attempt."""
+        """Sets the initial duration: as `measured` in an earlier attempt, or else from the largest rank's bytes."""
         self.fastest = measured
         self.duration = size / ASSUMED_BYTES_PER_SECOND if measured is None else measured
         self._best_case = self.duration
 
     def measure(self, status: SnapshotStatus) -> None:
-        """Follows the end of a snapshot. Without its copy, it only shows how long one takes at least."""
+        """Records the duration of a snapshot that has ended. If its copy has failed, that is only a lower bound."""
         if status.copy_error:
             self.duration = max(self.duration, status.duration)
         else:
@@ -120,7 +123,7 @@ class SnapshotSchedule:
         return self.every is not None and step % self.every == 0
 
     def is_meeting_due(self, step: int) -> bool:
-        """`step` is that of the next commit."""
+        """Returns whether the ranks must meet for the next commit, whose step is `step`."""
         return self.is_promised(step) or self.commits >= self._next_meeting
 
     def meet_next_step(self) -> None:

@@ -16,7 +16,10 @@ Identity = tuple[int, str, str]
 
 
 def identity(candidate: Candidate) -> Identity:
-    """Is equal for the parts of one state, in any kind of memory. Two attempts may differ at the same step."""
+    """Returns a key that is equal for the parts of one state, in any kind of memory.
+
+    The step alone is not enough, because two attempts may differ at the same step.
+    """
     return candidate.step, candidate.status, candidate.path
 
 
@@ -27,7 +30,10 @@ def in_all_ranks(own: Sequence[Candidate], environ: Mapping[str, str], name: str
 
 
 def intersect(own: set[Identity], environ: Mapping[str, str], name: str = "") -> set[Identity]:
-    """Needs no process group, which a torchft replica may lack. Raises if a rank does not call in time."""
+    """Returns the identities that all ranks have passed. Raises if a rank does not call in time.
+
+    It needs no process group, which a torchft replica may lack.
+    """
     timeout = timedelta(seconds=default_timeouts(environ).get("keeper", REPLY_TIMEOUT))  # a rank may be fetching a copy
 
     def connect() -> dist.Store:

@@ -34,7 +34,7 @@ class Replicated(NamedTuple):
 
     @property
     def key(self) -> str:
-        """Is equal in the ranks of this group, and only there."""
+        """A name that is equal in the ranks of this group, and only there."""
         return str(zlib.crc32(repr(dist.get_process_group_ranks(self.group)).encode()))
 
     def ranges(self, member: int) -> Iterator[tuple[Entry, slice]]:
@@ -58,7 +58,10 @@ class Slices:
 
     @staticmethod
     def plan(tensors: Tensors, shards: set[str], groups: Mapping[str, Any]) -> Slices:
-        """`groups` has the process group of each replicated tensor."""
+        """Divides the large, dense tensors among the ranks that replicate them.
+
+        `groups` has the process group of each replicated tensor.
+        """
         by_group: dict[Any, dict[str, torch.Tensor]] = {}
         for name, group in groups.items():
             tensor = tensors[name]
@@ -72,7 +75,7 @@ class Slices:
         return whole | {name: _flat(tensors[name], span) for name, span in self._own.items()}
 
     def fingerprints(self, tensors: Tensors) -> Fingerprints:
-        """Covers the layout and a sample of the values."""
+        """Returns a checksum of the layout and of a sample of the values, for each process group."""
         found: Fingerprints = {}
         for key, part in zip(self._keys, self.parts, strict=True):
             sampled = [tensors[entry.name] for entry in tensor_bytes.spread(part.layout.entries)]

@@ -50,7 +50,9 @@ T = TypeVar("T")
 
 
 class SnapshotSlots:
-    """Only the training thread calls the methods. It reads the results while the other thread is not running.
+    """A rank's two snapshot buffers, and the thread that fills them.
+
+    Only the training thread calls the methods. It reads the results while the other thread is not running.
 
     `training` names the training to the keepers, and `gpu` is this rank's, if it uses one.
     """
@@ -80,7 +82,7 @@ class SnapshotSlots:
         self.error = ""
         self.copy_error = ""
         self.duration = 0.0
-        """That of the last snapshot, from when the GPU had finished the update until its copy had arrived."""
+        """The seconds of the last snapshot, from when the GPU had finished the update until its copy had arrived."""
         self.ended_at = 0.0
         self.is_torn = False
         """Whether the last snapshot was dropped, because the script has written weights while they were copied."""
@@ -106,7 +108,10 @@ class SnapshotSlots:
     # After a restart
 
     def claim(self) -> list[Snapshot]:
-        """Returns the valid snapshots of the previous process. Raises like `StateStore.claim`."""
+        """Takes over the previous process's snapshots, invalidates any that is damaged, and returns the usable rest.
+
+        Raises like `StateStore.claim`.
+        """
         found = []
         for slot, entry in enumerate(self._entries):
             if not (descriptors := self._ask(entry.claim)):
@@ -117,19 +122,22 @@ class SnapshotSlots:
                 close_all(descriptors)
                 self._reasons.append(f"snapshot: {error}")
                 continue
-            if snapshot := _verified(buffer):
+            if snapshot := _verify_or_invalidate(buffer):
                 found.append(snapshot)
         if not (found or self._reasons):
             self._reasons.append("there is no valid snapshot")
         return found
 
     def read_safe(self) -> Snapshot | None:
-        """Returns the safe snapshot, unless this node lacks it."""
+        """Returns the safe snapshot, unless this node lacks it or it is unusable. A damaged snapshot is invalidated."""
         buffer = None if self.safe is None else self._buffers[self.safe]
-        return None if buffer is None else _verified(buffer)
+        return None if buffer is None else _verify_or_invalidate(buffer)
 
     def continue_from(self, slot: int | None, is_here: bool = True) -> None:
-        """Invalidates all other snapshots, whose steps may be repeated. Unless `is_here`, it was read elsewhere."""
+        """Makes `slot` the safe slot, and invalidates all other snapshots, whose steps may be repeated.
+
+        Unless `is_here`, the snapshot was read elsewhere, and this node's buffer of `slot` is invalidated too.
+        """
         self.safe = slot
         for other, buffer in enumerate(self._buffers):
             if buffer is not None and not (is_here and other == slot):
@@ -147,7 +155,7 @@ class SnapshotSlots:
             record_bytes = len(encode(record))
             for slot in range(SLOTS):
                 if slot != self.safe or self._buffers[slot] is None:
-                    self._make_fit(slot, layout, record_bytes)
+                    self._replace_unless_fits(slot, layout, record_bytes)
                 if self._gpu is not None:  # a copy to pageable memory is staged, and waits for each tensor
                     torch.cuda.set_device(self._gpu)
                     self._buffer(slot).memory.pin()
@@ -208,7 +216,7 @@ class SnapshotSlots:
         self._written.wait()
 
     def finish(self, timeout: float | None = None) -> None:
-        """Waits until the neighbor has it too."""
+        """Waits until the thread has ended, which includes its copy to the neighbor."""
         if self._thread is not None:
             self._thread.join(timeout)
 
@@ -246,7 +254,10 @@ class SnapshotSlots:
         updated: Any,
         spent: float,
     ) -> None:
-        """It empties `listed`, so that no tensor stays alive while the copy crosses the network."""
+        """Copies the tensors into `slot`. Unless they have changed meanwhile, commits it and has it sent on.
+
+        It empties `listed`, so that no tensor stays alive while the copy crosses the network.
+        """
         with self._side_stream(updated):
             started = time.monotonic()
             data = self._fill(slot, listed[0], record)
@@ -271,7 +282,7 @@ class SnapshotSlots:
         fields = listed.fields()
         self.fingerprints = fields.get("fingerprints", {})
         data = encode(record | fields | {"slot": slot})
-        self._make_fit(slot, listed.layout, len(data))
+        self._replace_unless_fits(slot, listed.layout, len(data))
         self._buffer(slot).fill(listed.cut())
         return data
 
@@ -294,8 +305,11 @@ class SnapshotSlots:
         assert buffer is not None
         return buffer
 
-    def _make_fit(self, slot: int, layout: MemoryLayout, record_bytes: int) -> None:
-        """Frees a buffer that no longer fits before it allocates the next, so that the memory never doubles."""
+    def _replace_unless_fits(self, slot: int, layout: MemoryLayout, record_bytes: int) -> None:
+        """Gives `slot` a buffer for this layout and record.
+
+        A buffer that no longer fits is freed first, with its snapshot, so that the memory never doubles.
+        """
         was_pinned = False
         if self._buffers[slot] is not None:
             if self._buffer(slot).fits(layout, record_bytes):
@@ -326,7 +340,10 @@ class SnapshotSlots:
         self.copy_error = "the copy has not arrived yet" if error is None else error
 
     def _ask(self, request: Callable[[], T]) -> T:
-        """If the keeper has crashed, this rank still has the memory, and gives it to the next one."""
+        """Makes a request to the keeper. If that has crashed, repeats the request with the next keeper.
+
+        This rank still has the memory, and first gives it to the new keeper.
+        """
         try:
             return request()
         except ConnectionError:
@@ -344,12 +361,15 @@ class SnapshotSlots:
 
 
 def record_capacity(record_bytes: int) -> int:
-    """Leaves a record room to grow."""
+    """Returns the bytes to reserve for a record, with room to grow."""
     return 2 * record_bytes + RECORD_HEADROOM
 
 
-def _verified(buffer: SnapshotBuffer) -> Snapshot | None:
-    """Invalidates a damaged snapshot, so that the keeper no longer offers it in place of its copy."""
+def _verify_or_invalidate(buffer: SnapshotBuffer) -> Snapshot | None:
+    """Returns the buffer's snapshot, or None if it is damaged or contains NaN.
+
+    Invalidates a damaged snapshot, so that the keeper no longer offers it in place of its copy.
+    """
     try:
         snapshot = Snapshot(buffer.memory)
         if snapshot.record.get(DIVERGED):

@@ -170,26 +170,29 @@ class SnapshotStore:
             raise problem
         loading.finish()
         self._last_step = candidate.step
-        self._continue_from(snapshot.record.get("slot"), is_here=own is not None)
+        self._invalidate_except(snapshot.record.get("slot"), is_here=own is not None)
         return source
 
     def _find_own(self, candidate: Candidate) -> Snapshot | None:
-        """Once it has been restored, a snapshot is no longer among the claimed ones, but is the safe one."""
+        """Returns the candidate's snapshot in this rank's slots, or None.
+
+        Once it has been restored, a snapshot is no longer in `_claimed`, but in the safe slot.
+        """
         if candidate in self._claimed:
             return self._claimed[candidate]
         safe = self._slots.read_safe() if self._slots else None
         return safe if safe and candidate_of(SNAPSHOT, safe.record) == candidate else None
 
     def invalidate(self, spared: Candidate | None = None) -> None:
-        """Follows a resume from another source, because the snapshots' steps may be repeated.
+        """Invalidates the snapshots after a resume from another source, because their steps may be repeated.
 
-        `spared` is one that all ranks have, and that precedes the resumed state.
+        `spared` stays valid. It is a snapshot that all ranks have, and that precedes the resumed state.
         """
         self._last_step = None
         snapshot = self._claimed.get(spared) if spared else None
-        self._continue_from(snapshot.record["slot"] if snapshot else None)
+        self._invalidate_except(snapshot.record["slot"] if snapshot else None)
 
-    def _continue_from(self, slot: int | None, is_here: bool = True) -> None:
+    def _invalidate_except(self, slot: int | None, is_here: bool = True) -> None:
         self._claimed = {}
         self._is_safe_copied = slot is not None
         if self._slots is not None:
@@ -209,7 +212,10 @@ class SnapshotStore:
             self._slots.wait_copied()
 
     def commit(self, step: int, is_extra: bool, is_consistent: bool) -> None:
-        """Follows each update in all ranks. `is_extra` asks for a snapshot even if none is due."""
+        """Counts an update, and holds a meeting or starts a snapshot if that is due.
+
+        Call it after each update, in all ranks. `is_extra` asks for a snapshot even if none is due.
+        """
         if self._is_on and not self._schedule.commits:
             self._start()
             is_extra = is_extra or self._policy.is_requested
@@ -225,7 +231,10 @@ class SnapshotStore:
         self._schedule.commits += 1
 
     def _start(self) -> None:
-        """Follows the first update, which has created the optimizer's state."""
+        """Estimates the size and duration of a snapshot, and turns snapshots off if any rank has an obstacle.
+
+        It runs after the first update, which has created the optimizer's state.
+        """
         if self._training is not None and self._policy.can_meet:
             self._contents.start_slicing()
         size = self._contents.list().layout.size
@@ -248,11 +257,12 @@ class SnapshotStore:
         return _text_of(RunPaths(run).snapshots_off)
 
     def _measured_earlier(self) -> float | None:
-        """Another job may have another network."""
+        """Returns a snapshot's duration as recorded in this job, or None. Another job may have another network."""
         measured = self._training.entry.snapshot_seconds if self._training else None
         return float(measured[1]) if measured and measured[0] == current_attempt()[0] else None
 
     def _meet(self, step: int, is_extra: bool = False) -> None:
+        """Combines the statuses of all ranks, confirms the last snapshot, and decides whether `step` gets the next."""
         schedule = self._schedule
         if self._slots is not None and schedule.is_promised(step):
             self._slots.finish()
@@ -269,11 +279,12 @@ class SnapshotStore:
         if is_extra and not self._is_due:
             warn("snapshot_skipped", "an extra snapshot was skipped, because the last one was still being copied")
         if status.checkpoints >= SUPERSEDING_CHECKPOINTS and not self._is_due and status.running is None:
-            self._yield_to_checkpoints()
+            self._drop_superseded_snapshots()
         else:
             self._statement.note_interval(schedule.pause + schedule.duration + status.step_seconds)
 
     def _status(self) -> SnapshotStatus:
+        """Returns this rank's status for a meeting, and restarts the measurement of the step time."""
         slots = self._slots
         if slots is None:
             return SnapshotStatus(error=self.error)
@@ -296,7 +307,10 @@ class SnapshotStore:
         )
 
     def _confirm(self, status: SnapshotStatus) -> None:
-        """Follows the end of all ranks' threads. A snapshot on one node never replaces one that is on two."""
+        """Makes the last snapshot safe if all ranks have completed it, and records its duration.
+
+        Call it once the threads of all ranks have ended. A snapshot on one node never replaces a snapshot on two.
+        """
         self._unconfirmed = ""
         if not status.unconfirmed or self._slots is None:
             return
@@ -376,11 +390,11 @@ class SnapshotStore:
         pending_checkpoint.written.unsubscribe(self._note_checkpoint)
 
     def _note_checkpoint(self, step: int) -> None:
-        """May run in any thread."""
+        """Records an ordinary checkpoint, which postpones the next snapshot. Any thread may call it."""
         self._checkpoint_at = time.monotonic()
         self._checkpoint_steps.add(step)
 
-    def _yield_to_checkpoints(self) -> None:
+    def _drop_superseded_snapshots(self) -> None:
         self._statement.note_rarer_than_checkpoints()
         if self._slots is not None and not self._slots.is_empty:
             self._slots.release(keep_safe=False)
@@ -388,7 +402,10 @@ class SnapshotStore:
         self._is_safe_copied = False
 
     def _turn_off(self, why: str, remedy: str = "", is_news: bool = True) -> None:
-        """Runs in all ranks. The safe snapshot stays, because no checkpoint may be as new."""
+        """Stops taking snapshots, and frees their memory. Call it in all ranks.
+
+        The safe snapshot stays, because it may be newer than every checkpoint.
+        """
         self._is_on = False
         self._statement.note_end(why, remedy)
         if is_news:
@@ -440,7 +457,7 @@ class SnapshotStore:
         return not (slots.error or slots.is_torn)
 
     def wait_for_copy(self) -> str:
-        """Follows `save`. Returns why the state would not outlast this node, or ""."""
+        """Waits for the neighbor's copy after `save`. Returns why the state would not outlast this node, or ""."""
         slots = self._slots
         if slots is None or not self._is_on or slots.error:  # it is in storage
             return ""
@@ -451,7 +468,7 @@ class SnapshotStore:
         return error and f"its keeper could not copy the snapshot to another node ({error})"
 
     def close(self, drop: bool) -> None:
-        """Waits until this node's keeper has the running snapshot."""
+        """Stops taking snapshots, once this node's keeper has the running snapshot. `drop` deletes them from memory."""
         pending_checkpoint.written.unsubscribe(self._note_checkpoint)
         self._is_on = False
         self._claimed = {}
@@ -464,13 +481,16 @@ class SnapshotStore:
 
 
 def _combine_starts(ranks: list[tuple[int, str, float | None]]) -> tuple[int, int, str, float | None]:
-    """All ranks take rank 0's measurement, because another one would have them meet at other steps."""
+    """Returns the total size, the largest size, any rank's obstacle, and rank 0's measured duration.
+
+    All ranks take that duration, because different durations would have them meet at different steps.
+    """
     sizes, obstacles, measurements = zip(*ranks, strict=True)
     return sum(sizes), max(sizes), max(obstacles), measurements[0]
 
 
 def _decide_budget(requests: list[budget.MemoryRequest | str]) -> budget.MemoryBudget | str:
-    """A rank that cannot ask its keeper gives the reason instead."""
+    """Returns the budget, or the first error. A rank that cannot ask its keeper sends an error as its request."""
     errors = [each for each in requests if isinstance(each, str)]
     return errors[0] if errors else budget.decide([each for each in requests if not isinstance(each, str)])
 

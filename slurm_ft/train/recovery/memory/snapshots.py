@@ -46,7 +46,10 @@ class SnapshotBuffer:
         self.memory.invalidate_record(SNAPSHOT_NUMBER)
 
     def fill(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Copies from a GPU are only queued, in the current stream."""
+        """Invalidates the buffer's snapshot, and overwrites it with `tensors`.
+
+        Copies from a GPU are only queued, in the current stream.
+        """
         entries = self.memory.layout.entries
         self._views = self._views or [self.memory.view(entry) for entry in entries]
         self.invalidate()
@@ -55,12 +58,15 @@ class SnapshotBuffer:
             copy(view, source, non_blocking=source.is_cuda)
 
     def sample(self, names: Sequence[str]) -> bytes:
-        """Follows `fill`, once its copies have arrived."""
+        """Returns a sample of the named tensors. Call it once the copies of `fill` have arrived."""
         views = {entry.name: view for entry, view in zip(self.memory.layout.entries, self._views, strict=True)}
         return tensor_bytes.sample([views[name] for name in names])
 
     def commit(self, record: bytes) -> None:
-        """Follows `fill`, once its copies have arrived. `record` is an encoded dictionary."""
+        """Makes the snapshot valid, by writing `record` with the tensors' checksum and any mark of divergence.
+
+        Call it once the copies of `fill` have arrived. `record` is an encoded dictionary.
+        """
         fields: dict[str, Any] = {"checksum": checksum(self.memory.tensor_bytes())}
         if _has_diverged(self.memory.layout, self._views):
             fields[DIVERGED] = True
@@ -73,7 +79,10 @@ def merged(first: bytes, second: bytes) -> bytes:
 
 
 def _has_diverged(layout: MemoryLayout, views: list[torch.Tensor]) -> bool:
-    """Looks for NaN in a sample, because it spreads to all trained tensors. One alone may just be uninitialized."""
+    """Returns whether a sample finds NaN in several tensors.
+
+    A sample suffices, because NaN spreads to all trained tensors. A single tensor may just be uninitialized.
+    """
     trained = [
         view
         for entry, view in zip(layout.entries, views, strict=True)

@@ -15,7 +15,10 @@ HEADROOM = 1.25
 
 
 class SnapshotStatement:
-    """`owner` names the state in the description, and `every` is the fixed interval in steps, if there is one."""
+    """What a rank's description of its protection says about the snapshots of one state.
+
+    `owner` names the state in the description, and `every` is the fixed interval in steps, if there is one.
+    """
 
     def __init__(self, owner: Hashable, every: int | None) -> None:
         self._owner = owner

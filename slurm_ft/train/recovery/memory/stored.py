@@ -173,7 +173,10 @@ class StoredSnapshots:
     # Writing
 
     def write(self, manifest: Manifest, listed: Listed, record: dict[str, Any]) -> bool:
-        """Writes this rank's file to the first place with room to spare. Returns whether there was one."""
+        """Writes this rank's file to the first place with room to spare. Returns whether that has succeeded.
+
+        A failed write deletes the snapshot's folder in that place, with the files of the other ranks.
+        """
         piece = manifest.of_rank(self._rank)
         for place in manifest.paths:
             is_begun = (place / manifest.name).exists()  # the other ranks' files have taken some of the space

@@ -11,8 +11,8 @@ A replica jumps if a heal changes its step in the middle of the script's loop. T
 a variable, and derive an EMA decay or a learning rate from it. So the replica contributes no gradient to that step, and
 compares its state with its peers' in the next one. If they differ, it is healed again, now without a jump.
 
-The training thread calls everything here, except `_may_launch`. That runs in autograd's or gloo's threads, under the
-reducer's lock, while the training thread is inside `backward()`.
+The training thread calls everything here, except `_request_launch`. That runs in autograd's or gloo's threads, under
+the reducer's lock, while the training thread is inside `backward()`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class StepPhase(enum.Enum):
     """From the quorum request to the vote. Peers may read the state, so it must not change except by a heal."""
     COMMITTED = enum.auto()
     FAILED = enum.auto()
-    """In these two the script has the step back, and may clip the gradients until it calls the optimizer."""
+    """In COMMITTED and FAILED, the script may clip the gradients until it calls the optimizer."""
 
 
 class Trust(enum.Enum):
@@ -168,6 +168,7 @@ class SyncStep:
         return self.preview if self.preview and self.preview.step > self.manager.current_step() else None
 
     def current_step(self) -> int:
+        """Returns the step that the script is to see. With an active preview, this also shows that preview."""
         if preview := self.active_preview():
             preview.show()
             return preview.step
@@ -192,8 +193,10 @@ class SyncStep:
         return self.manager.last_quorum.replica_rank, self.manager.last_quorum.replica_world_size
 
     def writers_ahead(self) -> list[str] | None:
-        """Returns the up-to-date members of the last quorum that precede this one, or None if it is not up to date
-        itself. One that has just jumped is not."""
+        """Returns the up-to-date members of the last quorum that precede this replica.
+
+        Returns None if this replica is not up to date itself, as after a jump.
+        """
         if self._writers is None:  # the last step was not applied
             position = self.manager.participating_rank()
             if position is None:
@@ -221,11 +224,14 @@ class SyncStep:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
         may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
         overlaps = self._can_overlap and self._commits >= self._overlap_from
-        self._reducer.watch(self._may_launch if last and may_be_steady and overlaps else None)
+        self._reducer.watch(self._request_launch if last and may_be_steady and overlaps else None)
 
-    def _may_launch(self, needed: bool) -> bool:
-        """Returns whether a bucket may be reduced now. `needed` means that one is complete, and worth a short wait."""
-        self._request()
+    def _request_launch(self, needed: bool) -> bool:
+        """Requests the quorum if necessary, and returns whether a bucket may be reduced now.
+
+        `needed` means that a bucket is complete, and worth a short wait for the quorum.
+        """
+        self._roll_back_and_request_quorum()
         future = self._view.quorum_future
         if needed and not self._last_request.has_waited:
             self._last_request.has_waited = True
@@ -234,7 +240,8 @@ class SyncStep:
                 concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
         return future.done() and future.exception() is None and self._is_steady()
 
-    def _request(self) -> None:
+    def _roll_back_and_request_quorum(self) -> None:
+        """Requests the quorum once per vote, after rolling the state back to that of the last commit."""
         if self.phase is StepPhase.REQUESTED:
             return
         self.state.loaders.verify()  # before this replica can become a donor, or add to an average
@@ -261,23 +268,31 @@ class SyncStep:
             self._commits = 0
 
     def join(self) -> bool:
-        """Waits for the quorum and heals this rank if it is behind. Returns whether its gradients are still valid."""
+        """Waits for the quorum and heals this rank if it is behind.
+
+        Returns whether its gradients are still valid, and discards them otherwise.
+        """
         self._reducer.stop_watching()
         self.state.check_extra()
-        self._request()
+        self._roll_back_and_request_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0
         self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
-        valid = self.steady or self._enter_new_quorum()
+        valid = True
+        if not self.steady:
+            valid = self._enter_new_quorum()
         self._reducer.track(self.state.optimized(), reset=not self.steady)
         if not valid:
             self.clear_gradients()
         return valid
 
     def _enter_new_quorum(self) -> bool:
-        """Returns whether the gradients still belong to the weights and the step."""
+        """Loads a peer's state or the initial weights, if a quorum that is not steady calls for that.
+
+        Returns whether the gradients still belong to the weights and the step.
+        """
         self.missed_end.check()
         if self.missed_end.is_known:
             self.manager.reject("the other replicas have finished the training")
@@ -294,7 +309,9 @@ class SyncStep:
         if jumped and not self._last_request.is_healed:  # the previewed peers are gone
             self.state.load_loop_state(self.state.loop_state())
         starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1
-        replaced = starts_with_peers and self._adopt_initial_weights()
+        replaced = False
+        if starts_with_peers:
+            replaced = self._adopt_initial_weights()
         self.jumped |= jumped
         if jumped or replaced:  # an EMA may have copied the replaced weights
             self._trust = Trust.UNVERIFIED
@@ -349,8 +366,8 @@ class SyncStep:
             self._reducer.discard()
             sums = self._sum(row, flags)
         if not self.failed:
-            self._check_states()
-            self._check_gradients()
+            self._reject_differing_states()
+            self._reject_unusable_gradients()
         self.applies = not self.failed
         return sums
 
@@ -377,8 +394,12 @@ class SyncStep:
         """How many gradients the quorum has summed."""
         return sum(row.batches for row in self._rows)
 
-    def _check_states(self) -> None:
-        """Rejects the step if a restarted replica differs from the verified ones. All members reach the same result."""
+    def _reject_differing_states(self) -> None:
+        """Rejects the step if a restarted replica differs from the verified replicas.
+
+        All members reach the same result. Raises UsageError if this replica is verified, but its learning rate differs
+        from that of the oldest verified member.
+        """
         own = self._rows[self.member[0]]
         trusted = [row for row in self._rows if row.age and not row.unverified]
         states = {(row.digest, row.learning_rate) for row in trusted}
@@ -396,7 +417,8 @@ class SyncStep:
                 "the rate from `optimizer.current_step()`. A scheduler's metric must be equal in all replicas"
             )
 
-    def _check_gradients(self) -> None:
+    def _reject_unusable_gradients(self) -> None:
+        """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain."""
         nonfinite = [row.nonfinite for row in self._rows if row.batches]
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
@@ -416,7 +438,10 @@ class SyncStep:
     # -- the vote
 
     def vote(self) -> bool:
-        """Returns whether the step commits. If so, the gradients are now the average; if not, they are unchanged."""
+        """Votes on the step, and returns whether it commits.
+
+        After a commit, the gradients are the average. Otherwise they are unchanged.
+        """
         committed = bool(self.manager.should_commit())
         self.phase = StepPhase.COMPUTING
         self._committed_in = self.manager.last_quorum.quorum_id if committed else None
@@ -440,7 +465,10 @@ class SyncStep:
         return committed
 
     def _after_failed_vote(self) -> None:
-        """Makes the ranks agree on the cause, which each has seen only for its own shards."""
+        """Makes the ranks agree on why the vote has failed, and has a stale or damaged state healed again.
+
+        Each rank has seen the cause only for its own shards.
+        """
         was_rejected = self.nonfinite >= NonFiniteSource.IN_QUORUM
         seen_here = self.nonfinite >= NonFiniteSource.IN_REPLICA
         began_here = not all_finite(self.ddp.own_extremes)  # known only for DDP over several nodes
@@ -481,7 +509,7 @@ class SyncStep:
         self.announce(global_batch=False)
         valid = self.join()
         attachment = self.stream.attachment() if self.stream and valid else b""
-        self.reduce(valid, len(attachment))
+        self.reduce(batches=1 if valid else 0, attachment=len(attachment))
         attachments = self.exchange(attachment)
         committed = self.vote()
         if self.nonfinite is NonFiniteSource.IN_RANK:

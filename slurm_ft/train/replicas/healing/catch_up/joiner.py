@@ -49,7 +49,7 @@ class Joiner:
 
     All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal.
 
-    The training thread makes them, except `on_quorum`, which runs in torchft's quorum thread.
+    The training thread makes all calls, except `on_quorum`, which runs in torchft's quorum thread.
     """
 
     def __init__(self, manager: CatchUpManager, directory: Directory) -> None:
@@ -64,7 +64,7 @@ class Joiner:
         """The peers' seconds between two sync steps."""
 
     def leading_peer(self) -> PeerStatus | None:
-        """Returns the status of a training peer, the same in all ranks."""
+        """Returns the status of a training peer, the same in all ranks, and updates `peer_interval`."""
         peer = self._ranks.broadcast(lambda: next(self._directory.training_peers(), None))
         self.peer_interval = peer.interval_seconds if peer else 0.0
         return peer
@@ -99,8 +99,13 @@ class Joiner:
         if not is_worthwhile or not self._can_prefetch():
             return
         prefetch = self._start_prefetch()
+
+        def is_in_later_pass(donor: PeerStatus) -> bool:
+            """Returns whether the prefetch of a later step has begun, or the donor is two steps further anyway."""
+            return prefetch.begun == donor.step > peer.step or donor.step > peer.step + 1
+
         if self._owner.computes_before_quorum:  # an earlier request would get the quorum of the pass that is under way
-            self._wait_until(lambda donor: prefetch.begun == donor.step > peer.step or donor.step > peer.step + 1)
+            self._wait_until(is_in_later_pass)
 
     def after_first_step(self, interval: Interval) -> None:
         """Aligns the interval of DiLoCo or LocalSGD with the peers', and fetches the state between sync steps."""
@@ -118,10 +123,13 @@ class Joiner:
             self._transport.has_local_state = True
             self._owner.receive_in_place()
             prefetch = self._start_prefetch()
-            first = max((donor.step for donor in self._poll()), default=0)
+            first = max((donor.step for donor in self._poll_donors()), default=0)
 
             def is_ready(donor: PeerStatus) -> bool:
-                """If a whole interval is too short for the shared state, the peers wait once for the remainder."""
+                """Returns whether the prefetch is complete, or the donor has passed another sync step.
+
+                If a whole interval is too short for the shared state, the peers wait once for the remainder.
+                """
                 return prefetch.completed == donor.step or donor.step > first
 
             self._wait_until(is_ready)
@@ -130,7 +138,7 @@ class Joiner:
         else:
             self._wait_until(_is_due)
 
-    def _poll(self, **request: Any) -> list[PeerStatus]:
+    def _poll_donors(self, **request: Any) -> list[PeerStatus]:
         """Returns the statuses of the donors, and chooses new donors if none is left."""
         peers = [peer for peer in self._directory.ask_all(self._donors, **request) if peer.training]
         peers = peers or list(itertools.islice(self._directory.training_peers(), MAX_DONORS))
@@ -140,7 +148,7 @@ class Joiner:
     def _wait_until(self, condition: Callable[[PeerStatus], bool]) -> bool:
         """Waits for a donor that meets the condition. Returns False if the peers are gone or need this replica now."""
         progress.send("waits")  # a peer that stalls from now on counts as hung
-        while peers := self._poll():
+        while peers := self._poll_donors():
             if any(map(condition, peers)):
                 return True
             if any(map(_is_blocked, peers)):
@@ -151,7 +159,7 @@ class Joiner:
     def _start_prefetch(self) -> Prefetch:
         self._owner.before_prefetch()
         own = self._transport.into() if self._transport.into else None
-        self._prefetch = Prefetch(self._directory, [peer.replica for peer in self._poll()], own)
+        self._prefetch = Prefetch(self._directory, [peer.replica for peer in self._poll_donors()], own)
         return self._prefetch
 
     def on_quorum(self, heal: bool) -> None:
@@ -177,7 +185,7 @@ class Joiner:
 
     def _choose_copy(self, interval: Interval) -> tuple[int, int] | None:
         """Returns a donor, and a training step far enough ahead for all its ranks to get the request and the memory."""
-        peers = self._poll()
+        peers = self._poll_donors()
         if not peers or any(map(_is_blocked, peers)):
             return None
         donor = min(peers, key=lambda peer: peer.steps_left)  # the one that is ahead can spare the time for the copy
@@ -185,14 +193,15 @@ class Joiner:
         return donor.replica, donor.training_steps + 1 + math.ceil(notice / max(donor.step_seconds, 0.001))
 
     def _fetch_copy(self, interval: Interval, replica: int, training_steps: int) -> bool:
+        """Overwrites this rank's local state with a donor's copy at `training_steps`. Returns whether it succeeded."""
         donor: PeerStatus | None = None
 
-        def decided(_: PeerStatus) -> bool:
+        def has_copied_or_left(_: PeerStatus) -> bool:
             nonlocal donor
             donor = self._directory.ask(replica, copy=training_steps)
             return donor is None or not donor.training or donor.training_steps >= training_steps
 
-        if not self._wait_until(decided) or donor is None or not donor.copies.get(str(training_steps)):
+        if not self._wait_until(has_copied_or_left) or donor is None or not donor.copies.get(str(training_steps)):
             return False
         own = interval.tensors_to_copy()
         try:
@@ -205,7 +214,7 @@ class Joiner:
         if {name: value.shape for name, value in received.items()} != {name: own[name].shape for name in own}:
             return False  # some parameters had no gradient in the first step, and have no optimizer state yet
         for name, tensor in own.items():
-            tensor.copy_(received[name])  # does nothing for those that were received in place
+            tensor.copy_(received[name])  # does nothing for tensors that were received in place
         return True
 
 
@@ -218,9 +227,11 @@ def _all_replicas_required() -> bool:
 
 
 def _is_due(peer: PeerStatus) -> bool:
-    """Returns whether a peer is about to request a quorum. The join timeout counts from the first request, so an
-    earlier one would leave the healthy replicas less time. A sync step for a requested checkpoint is left to the
-    peers, so that it does not wait for a transfer."""
+    """Returns whether a peer is about to request a quorum.
+
+    The join timeout counts from the first request, so an earlier request would leave the healthy replicas less time. A
+    sync step for a requested checkpoint is left to the peers, so that it does not wait for a transfer.
+    """
     if peer.saving:
         return False
     has_requested = peer.waiting_seconds > 0

@@ -73,7 +73,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         bytes_put: The part of `bytes_received` that arrived over libfabric.
         cards: The names of the network cards that the last transfer has chosen and used.
         local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
-        has_local_state: Whether this rank already has those, so that a heal leaves them out.
+        has_local_state: Whether this rank already has the local tensors, so that a heal leaves them out.
         trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
         pickles_state: Whether heals send a pickled copy of the state, like torchft's transport. Nothing is then
             read or written in place.
@@ -158,6 +158,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self._donor.allow(served)
 
     def _serve(self, step: int, state: Any, omit: list[Any]) -> ServedState:
+        """Splits a state into the chunks that a donor serves, without the tensors in `omit`."""
         skeleton, tensors = flatten(state, omit)
         return ServedState(step, skeleton, ChunkedTensors(tensors, self.chunk_bytes))
 
@@ -189,15 +190,16 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             first()
         own = self.into() if self.into is not None and not self.pickles_state else None
         request = {"step": step, "shared": self.has_local_state}
-        received = self._fetch([metadata], request, timeout.total_seconds(), own)
+        received = self._fetch_into([metadata], request, timeout.total_seconds(), own)
         self.torn = False
         self.asked_while_torn = False
         self._partial = None
-        self._report(max(time.monotonic() - began - self.overlap, 0.0))
+        self._report_and_reset_totals(max(time.monotonic() - began - self.overlap, 0.0))
         state: T = pickled.unpack(received) if self.pickles_state else received
         return state
 
-    def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
+    def _fetch_into(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
+        """Runs one transfer and returns the state. It overwrites the matching tensors of `own`, even if it fails."""
         began = time.monotonic()
         lanes = self._lanes([PeerAddresses.parse(donor) for donor in donors])
         expose = functools.partial(expose_memory, self._backend, self._node)
@@ -230,7 +232,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
     def _lane(self, peer: PeerAddresses, cards: Sequence[Interface]) -> Lane:
         return Lane(peer, routes_over(cards, peer), self._key, self._avoided)
 
-    def _report(self, paused: float) -> None:
+    def _report_and_reset_totals(self, paused: float) -> None:
+        """Reports a heal's transfers to the agent, and resets the totals. `paused` is how long the peers waited."""
         totals = self._totals
         self._totals = _Totals()
         addresses = {route.card.address if route.card else self._node for _, route in totals.sources}
@@ -259,7 +262,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     @property
     def receiving(self) -> bool:
-        """Whether a transfer to this rank is under way. One that stalls ends by itself."""
+        """Whether a transfer to this rank is under way. A stalled transfer ends by itself."""
         fetch = self._running
         return fetch is not None and fetch.started
 
@@ -279,7 +282,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def prefetch(self, donors: Sequence[str], name: str, step: int, own: Any) -> Any:
         """Fetches and returns an offer, into the tensors of `own`. The next transfer keeps the chunks that match."""
-        return self._fetch(donors, {"step": step, "offer": name}, QUERY_SECONDS, own)
+        return self._fetch_into(donors, {"step": step, "offer": name}, QUERY_SECONDS, own)
 
     def forget_chunks(self) -> None:
         """Keeps the next transfer from reusing the memory of the last one, which was of another state."""

@@ -245,7 +245,7 @@ def test_status_names_the_node_with_a_bad_gradient(allocation):
     mesh = allocation.processes(spares=2)
     mesh.call(report_bad_gradient).get(60).check()
     wait_until(lambda: "non-finite gradient" in command("status", str(mesh.folder)))
-    (event,) = [event for event in Run.open(mesh.folder).events() if event.kind == "nonfinite"]
+    (event,) = [event for event in Run.attach(mesh.folder).events() if event.kind == "nonfinite"]
     assert (event.data["step"], event.data["host"]) == (7, allocation.hosts[0])
 
 

@@ -18,6 +18,24 @@ pytest_plugins = [
     "tests.same_training.plugin",
 ]
 
+# pytest shows the values in a failed assertion of a shared module only if the module is listed here.
+pytest.register_assert_rewrite(
+    "tests.cluster.jobs",
+    "tests.cluster.ledger",
+    "tests.cluster.preemptible_job",
+    "tests.cluster.user_folder",
+    "tests.frameworks.in_process",
+    "tests.frameworks.interruptions",
+    "tests.frameworks.recipe_runs",
+    "tests.mesh.manual_examples",
+    "tests.native.lost_peers",
+    "tests.unit.keeper.nodes",
+    "tests.unit.keeper.storing_cluster",
+    "tests.unit.mesh.fake_workers",
+    "tests.unit.observe.top_screen",
+    "titan_runs",
+)
+
 # Tests start thousands of Python processes. Without cached bytecode, each would compile slurm_ft again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 

@@ -1,20 +1,27 @@
-"""A real Slurm that starts once and exits with the test process, even if that is killed."""
+"""A real Slurm, and runs on it. It starts once and exits with the test process, even if that is killed."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shutil
+import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy
 from slurm_ft.errors import LaunchError
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.jobs import Job, active_jobs, processes_with
+from tests.cluster.managed_job import SECONDS, Managed
+from tests.nfs.cluster import NfsCluster
+from tests.waiting import wait_until
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -81,3 +88,50 @@ def devcluster(request: pytest.FixtureRequest) -> DevCluster:
     """
     loses_nodes = "impatient_cluster" in request.fixturenames
     return request.getfixturevalue("impatient_cluster" if loses_nodes else "patient_cluster")
+
+
+@pytest.fixture
+def submit(devcluster: DevCluster, tmp_path: Path):  # type: ignore[no-untyped-def]
+    """Submits runs, and checks afterwards that no job or process remains."""
+    jobs: list[Job] = []
+
+    def start(*arguments: str, folder: str = "") -> Job:
+        path = tmp_path / folder if folder else tmp_path
+        path.mkdir(exist_ok=True)
+        jobs.append(Job(devcluster, path, *arguments))
+        return jobs[-1]
+
+    yield start
+    for job in jobs:
+        if job.process.poll() is None:
+            subprocess.run(["scancel", "--full", "--user", "root"], env=job.environ, timeout=30)
+            job.process.kill()
+            job.process.wait()
+    wait_until(lambda: not active_jobs(devcluster), 30, "the queue is empty")
+    wait_until(lambda: not processes_with(str(tmp_path)), 30, "no process of the run is left")
+
+
+@pytest.fixture
+def managed(devcluster: DevCluster, tmp_path: Path) -> Iterator[Callable[..., Managed]]:
+    """Starts runs, and checks afterwards that no job or process remains."""
+    jobs: list[Managed] = []
+
+    def start(policy: Policy, replicas: int = 3, path: str = "") -> Managed:
+        jobs.append(Managed(devcluster, tmp_path, policy, replicas, path))
+        jobs[-1].wait_until(lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, "all steps are launched")
+        jobs[-1].trains()
+        return jobs[-1]
+
+    yield start
+    if any(not job.events(Kind.RUN_ENDED) for job in jobs):
+        subprocess.run(["scancel", "--full", "--user", "root"], env=devcluster.environ, timeout=30)
+    wait_until(lambda: not active_jobs(devcluster), SECONDS, "the queue is empty")
+    wait_until(lambda: not processes_with(str(tmp_path)), 30, "no process of the run is left")
+
+
+@pytest.fixture
+def nfs_cluster(request, short_folder, slurm_root, tmp_path):
+    """Slurm does not notice a dead node in time to help. An indirect parameter has the model's options."""
+    shape = {"hosts": 3, "node_timeout": 300, "proctrack": "pgid", "slurm_root": slurm_root}
+    with NfsCluster(tmp_path / "shared", getattr(request, "param", {}), folder=short_folder, **shape) as cluster:
+        yield cluster

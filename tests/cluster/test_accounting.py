@@ -16,7 +16,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_USAGE, LaunchError
 from slurm_ft.testing import devcluster_accounting
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, SLURM_FT, Job
+from tests.cluster.jobs import PROGRAMS, SLURM_FT, Job
 from tests.waiting import wait_until
 
 

@@ -6,11 +6,9 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
-from tests.cluster import test_training
-from tests.cluster.test_limits import program, queue, sessions
+from tests.cluster.jobs import queue, sessions
+from tests.cluster.ledger import program
 from tests.waiting import wait_until
-
-submit = test_training.submit  # the fixture
 
 
 @pytest.mark.compares

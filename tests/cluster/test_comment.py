@@ -8,10 +8,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.core.events import Kind
-from tests.cluster import test_training
-from tests.cluster.test_training import PROGRAMS, Job
-
-submit = test_training.submit  # the fixture
+from tests.cluster.jobs import PROGRAMS, Job
 
 
 def comment(job: Job) -> str:

@@ -14,9 +14,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.testing.images import Image
-from tests.cluster.test_training import PROGRAMS, Job, submit
-
-__all__ = ["submit"]
+from tests.cluster.jobs import PROGRAMS, Job
 
 
 def oci_conf(folder: Path) -> str:

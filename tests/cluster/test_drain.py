@@ -6,13 +6,13 @@ import subprocess
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
+from tests.cluster.jobs import PROGRAMS
 
 PROGRAM = ("--standby=off", "--", "python", str(PROGRAMS / "moves.py"))
 
 
 @pytest.mark.compares
-def test_a_drained_node_is_vacated_and_no_update_is_lost_or_repeated(submit, tmp_path):  # noqa: F811
+def test_a_drained_node_is_vacated_and_no_update_is_lost_or_repeated(submit, tmp_path):
     job = submit("--replicas=1", "--nodes-per-replica=2", "--spares=1", "--timeout=drain=1", *PROGRAM, str(tmp_path))
     job.until(Kind.PROGRESSED, 0)
     started = job.events(Kind.RUN_STARTED)[0].data

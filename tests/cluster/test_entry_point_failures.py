@@ -11,7 +11,7 @@ import pytest
 from slurm_ft import Run
 from slurm_ft.core.events import Kind
 from tests.cluster.batch_run import BatchRun
-from tests.cluster.test_templates import Folder
+from tests.cluster.user_folder import Folder
 from tests.waiting import STARTUP, wait_until
 from tests.watched_run import WatchedRun
 

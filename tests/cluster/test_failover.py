@@ -6,8 +6,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
 
@@ -16,94 +14,16 @@ import pytest
 from slurm_ft.agent.failover import MAX_TRIES
 from slurm_ft.agent.slurm_outage import srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
-from slurm_ft.head.session import open_run
+from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.run_folder import lease
-from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, Job, _job_ids, _processes_with, _queue, submit  # noqa: F401
+from tests.cluster.jobs import PROGRAMS, Job, job_ids
+from tests.cluster.managed_job import SECONDS, Managed
 from tests.processes import lives
 from tests.waiting import wait_until
 
-SECONDS = 60.0
 QUICK = Policy(kill_grace=1.0, stop_grace=2.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
 HEAD = ("supervise_run.py", "slurm_ft.controller.", "slurm_ft.submit.takeover")
-
-
-class Managed(Job):
-    """A batch job with a policy that the command line cannot express. It trains until `done()` is called."""
-
-    def __init__(self, cluster: DevCluster, folder: Path, policy: Policy, replicas: int, path: str = "") -> None:
-        self.run = folder / "run"
-        self.paths = RunPaths(folder / "run")
-        self._finish = folder / "finish"
-        command = (sys.executable, str(PROGRAMS / "until.py"), str(self._finish))
-        open_run(self.paths, RunSpec("until", ReplicaSpec(command), replicas, policy=policy).validate())
-        search_path = f"{path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.environ = {**cluster.environ, "PATH": search_path, "SLURM_FT_RUN": str(self.run)}
-        script = folder / "job.sh"
-        script.write_text(f"#!/bin/bash\nexec {sys.executable} {PROGRAMS}/supervise_run.py {self.run}\n")
-        options = ("--parsable", f"--nodes={replicas}", "--no-kill", "--time=5", f"--output={folder}/out", str(script))
-        result = subprocess.run(["sbatch", *options], env=self.environ, capture_output=True, text=True, check=True)
-        self.job_id = result.stdout.strip()
-
-    def slurm_state(self) -> str:
-        """Returns the job's state and exit code from scontrol."""
-        argv = ["scontrol", "--oneliner", "show", "job", self.job_id]
-        out = subprocess.run(argv, env=self.environ, capture_output=True, text=True, timeout=30).stdout
-        fields = dict(field.partition("=")[::2] for field in out.split())
-        return f"{fields.get('JobState')} {fields.get('ExitCode')}"
-
-    def ended(self) -> int:
-        """Waits for the run to end and returns its exit code."""
-        return int(self.until(Kind.RUN_ENDED).data["code"])
-
-    def exited(self) -> bool:
-        """Does not ask Slurm, which may be down."""
-        return bool(self.events(Kind.RUN_ENDED))
-
-    def done(self) -> None:
-        self._finish.touch()
-
-    def trains(self) -> None:
-        for replica in range(len(self.events(Kind.STEP_LAUNCHED)) or 1):
-            self.until(Kind.PROGRESSED, replica)
-
-    def adopted(self, epoch: int) -> None:
-        self.until(Kind.ADOPTED, where=lambda event: event.epoch == epoch)
-
-    def processes(self, *patterns: str) -> dict[int, str]:
-        """Returns the run's processes whose command line contains one of the patterns."""
-        cmdlines = {}
-        for name in _processes_with(str(self.run)):
-            try:
-                line = Path(f"/proc/{name}/cmdline").read_bytes().replace(b"\0", b" ").decode()
-            except OSError:
-                continue
-            if any(pattern in line for pattern in patterns):
-                cmdlines[int(name)] = line
-        return cmdlines
-
-    def ranks(self) -> set[int]:
-        return set(self.processes("until.py"))
-
-
-@pytest.fixture
-def managed(devcluster: DevCluster, tmp_path: Path) -> Iterator[Callable[..., Managed]]:
-    """Starts runs, and checks afterwards that no job or process remains."""
-    jobs: list[Managed] = []
-
-    def start(policy: Policy, replicas: int = 3, path: str = "") -> Managed:
-        jobs.append(Managed(devcluster, tmp_path, policy, replicas, path))
-        jobs[-1].wait_until(lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, "all steps are launched")
-        jobs[-1].trains()
-        return jobs[-1]
-
-    yield start
-    if any(not job.events(Kind.RUN_ENDED) for job in jobs):
-        subprocess.run(["scancel", "--full", "--user", "root"], env=devcluster.environ, timeout=30)
-    wait_until(lambda: not _queue(devcluster), SECONDS, "the queue is empty")
-    wait_until(lambda: not _processes_with(str(tmp_path)), 30, "no process of the run is left")
 
 
 def _committed(job: Job, replica: int) -> list[Event]:
@@ -112,7 +32,7 @@ def _committed(job: Job, replica: int) -> list[Event]:
 
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
+def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",
                       "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))  # fmt: skip
@@ -126,7 +46,7 @@ def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevC
     finally:
         devcluster.revive_host(dead)
     assert [event.epoch for event in job.events(Kind.HEAD_STARTED)] == [1, 2]
-    assert len(_job_ids(job)) == 1
+    assert len(job_ids(job)) == 1
     assert job.events(Kind.HOST_REPLACED, 0)[0].data["bad"] == dead
     for replica in (1, 2):  # the healthy replicas
         assert len(job.events(Kind.RANKS_STARTED, replica)) == 1

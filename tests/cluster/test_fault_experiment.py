@@ -8,7 +8,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.paths import RunPaths
-from tests.cluster.test_templates import SLURM_FT, Folder
+from tests.cluster.jobs import SLURM_FT
+from tests.cluster.user_folder import Folder
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.train import narrow_llama
 from tests.watched_run import WatchedRun

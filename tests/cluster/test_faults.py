@@ -6,7 +6,7 @@ import pytest
 
 from slurm_ft.controller.lighthouse import quorum_ids
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
+from tests.cluster.jobs import PROGRAMS, Job
 
 HANG_AFTER = "15"
 """Exceeds the program's collective timeout of 10 s. Peers of a hung rank can block for that long, and must not count as
@@ -14,7 +14,7 @@ hung themselves."""
 
 
 @pytest.mark.long
-def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_path) -> None:  # noqa: F811
+def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_path) -> None:
     program = ("python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
     job: Job = submit("--replicas", "3", "--hang-after", HANG_AFTER, "--", *program)
     for replica in range(3):
@@ -46,7 +46,7 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
 @pytest.mark.cold
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient_cluster")
-def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:  # noqa: F811
+def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:
     """This fault needs no root. As with a dead node, no connection is reset."""
     job: Job = submit(
         "--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end")

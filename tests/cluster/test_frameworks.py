@@ -5,7 +5,6 @@ import importlib.util
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import submit  # noqa: F401
 from tests.frameworks.recipes import NINE_FAULTS, OPTIONS, assert_no_loss, command
 
 FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
@@ -17,7 +16,7 @@ FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
 @pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe):  # noqa: F811
+def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe):
     folder = tmp_path / "training"
     script = command(program, **{str(folder): {**recipe, "faults": FAULTS}})
     job = submit(*OPTIONS, "--nodes-per-replica=3", "--spares=1", "--", *script)

@@ -19,7 +19,7 @@ from slurm_ft.mesh.lifetime.holder import EXIT_GRACE
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.batch_run import BatchRun
-from tests.cluster.test_templates import Folder
+from tests.cluster.user_folder import Folder
 from tests.waiting import STARTUP, wait_until
 
 PROGRAM = str(Path(__file__).with_name("programs") / "front_ends.py")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_health import check
-from tests.native.test_fabric import needs_libfabric
+from tests.cluster.host_check import check
+from tests.native.marks import needs_libfabric
 
 DAMAGING_RANK = """
 import sys

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import ENDLESS, SLURM_FT, submit
+from tests.cluster.host_check import check
+from tests.cluster.jobs import ENDLESS
 from tests.processes import lives
 from tests.waiting import STARTUP, wait_until
 
-__all__ = ["submit"]
 SAMPLES = Path(__file__).resolve().parents[2] / "scripts" / "centre"
 
 
@@ -53,13 +51,6 @@ def test_unhealthy_nodes_are_replaced_by_healthy_spares(submit, tmp_path: Path, 
     assert drain in job.slurm_ft("report", str(job.run))
     job.slurm_ft("stop", str(job.run))
     job.finish(143)
-
-
-def check(cluster: DevCluster, folder: Path, *options: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Runs `slurm-ft check --hosts` in a job of three nodes."""
-    environ = {**cluster.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **variables}
-    argv = ["salloc", "-Q", "-N3", "-w", "node[1-3]", SLURM_FT, "check", "--hosts", "--shared", str(folder), *options]
-    return subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=STARTUP)
 
 
 def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
-from tests.local.test_jit_wait import WRITER, release, results
+from tests.cluster.jobs import PROGRAMS
+from tests.local.jit_writes import WRITER, release, results
 
 SHAPE = ("--replicas=1", "--nodes-per-replica=2", "--spares=1", "--standby=off", "--timeout=kill=0.1")
 
@@ -19,7 +19,7 @@ def second_agent(job):
 
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_survivors_of_an_agent_and_of_a_node_finish_writing(devcluster, submit, tmp_path):  # noqa: F811
+def test_survivors_of_an_agent_and_of_a_node_finish_writing(devcluster, submit, tmp_path):
     job = submit(*SHAPE, "--", "python", WRITER, str(tmp_path))
 
     def trains(attempt):
@@ -45,7 +45,7 @@ def test_survivors_of_an_agent_and_of_a_node_finish_writing(devcluster, submit, 
         devcluster.revive_host(dead)
 
 
-def test_without_armed_ranks_a_failed_agent_ends_its_job_step(submit):  # noqa: F811
+def test_without_armed_ranks_a_failed_agent_ends_its_job_step(submit):
     job = submit(*SHAPE, "--timeout=agent=1h", "--", "python", str(PROGRAMS / "steps.py"), "100000")
     job.until(Kind.PROGRESSED, 0)
     agent = second_agent(job)

@@ -12,10 +12,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, Job, _processes_with, submit
+from tests.cluster.jobs import PROGRAMS, Job, processes_with
 from tests.waiting import wait_until
-
-__all__ = ["submit"]
 
 RESUME_LINE = re.compile(r"keeper (\d+): resumes from step (\d+)")
 
@@ -75,6 +73,6 @@ def test_scancel_leaves_no_keeper(short_folder: Path, slurm_root: str, tmp_path:
 
 
 def _nothing_is_left(job: Job) -> None:
-    wait_until(lambda: not _processes_with(str(job.run)), 40, "no process of the run is left")
+    wait_until(lambda: not processes_with(str(job.run)), 40, "no process of the run is left")
     folders = [socket_path(job.run, f"node{number}").parent for number in (1, 2, 3, 4)]
     assert not [folder for folder in folders if folder.exists()]

@@ -24,7 +24,7 @@ from slurm_ft.keeper.protocol import close_all
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, Job
+from tests.cluster.jobs import PROGRAMS, Job
 
 STEPS = 160
 """Training steps per sync step. They take at least 8 s, which is longer than a recovery."""

@@ -10,41 +10,9 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster import test_training
-from tests.cluster.test_training import ENDLESS, PROGRAMS, Job
+from tests.cluster.jobs import ENDLESS, queue, sessions, warn
+from tests.cluster.ledger import no_gap, program
 from tests.waiting import wait_until
-
-submit = test_training.submit  # the fixture
-
-
-def program(folder: Path, steps: int) -> tuple[str, ...]:
-    return ("python", str(PROGRAMS / "saves.py"), str(folder / "ledger"), str(steps))
-
-
-def warn(job: Job, job_id: str) -> None:
-    """Sends the signal that `--signal=B:USR2@120` sends before the time limit."""
-    argv = ["scancel", "--signal=USR2", "--batch", job_id]
-    subprocess.run(argv, env=job.environ, check=True, timeout=30)
-
-
-def sessions(job: Job) -> list[str]:
-    return [event.data["job_id"] for event in job.events(Kind.RUN_STARTED)]
-
-
-def queue(cluster: DevCluster) -> list[str]:
-    out = subprocess.run(
-        ["squeue", "--noheader", "--format=%i"], env=cluster.environ, capture_output=True, text=True, timeout=30
-    ).stdout
-    return out.split()
-
-
-def no_gap(folder: Path, steps: int) -> None:
-    """Checks that every step was trained, and that each attempt trained consecutive steps."""
-    rows = [line.split() for line in (folder / "ledger").read_text().splitlines()]
-    by_attempt = {a: [int(s) for _, n, s in rows if n == a] for a in dict.fromkeys(row[1] for row in rows)}
-    assert sorted({step for group in by_attempt.values() for step in group}) == list(range(1, steps + 1))
-    for group in by_attempt.values():
-        assert group == list(range(group[0], group[0] + len(group)))
 
 
 @pytest.mark.compares

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import submit  # noqa: F401
-from tests.frameworks.test_memory_path import LOOP, lines, results, undisturbed
+from tests.frameworks.kept_loop import LOOP, lines, results, undisturbed
+
+pytest.importorskip("torch")
 
 SHAPE = ("--replicas=1", "--nodes-per-replica=2", "--spares=1", "--standby=off", "--restarts-in-place=20")
 EVERY_STEP = ("--keeper=snapshot", "--copies=2")
@@ -21,7 +22,7 @@ LONG = pytest.mark.long
 )
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit, tmp_path, wrapper, kills):  # noqa: F811
+def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit, tmp_path, wrapper, kills):
     steps = 3 * kills + 8
     faults = [f"{kill % 2}:{3 * kill + 6}:{PLACES[(kill + 1) % 3]}:kill" for kill in range(kills)]
     command = "python", LOOP, wrapper, str(steps), "1:3:forward:wait", *faults
@@ -54,7 +55,7 @@ def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit
 @pytest.mark.parametrize("index", [0, 1])
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_without_a_spare_the_requeued_job_gets_the_lost_shard(devcluster, submit, tmp_path, index):  # noqa: F811
+def test_without_a_spare_the_requeued_job_gets_the_lost_shard(devcluster, submit, tmp_path, index):
     """Only the other node's keeper has a copy of that shard. Node 0 runs the batch script."""
     command = "sh", "-c", 'cd "$0" && exec python "$@"', str(tmp_path), LOOP, "fsdp", "8", f"{index}:5:forward:wait"
     job = submit("--replicas=1", "--nodes-per-replica=2", *EVERY_STEP, "--", *command)

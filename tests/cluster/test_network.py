@@ -25,7 +25,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.wire.channel import Server, make_keys
-from tests.cluster.test_training import PROGRAMS, Job
+from tests.cluster.jobs import PROGRAMS, Job
 from tests.networks import bare_network
 from tests.waiting import STARTUP, WaitTimeout, wait_until
 

@@ -7,7 +7,6 @@ import shutil
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.nfs.cluster import NfsCluster
 from tests.nfs.job import PROGRAMS, GatedJob
 
 STEPS = 38
@@ -16,14 +15,6 @@ LOOP = f"-- python loop.py {STEPS} 10"
 PATIENT = "--timeout head=120 --timeout agent=120"
 """For tests in which a loaded machine must not pass for a lost node."""
 NEVER = 3600
-
-
-@pytest.fixture
-def nfs_cluster(request, short_folder, slurm_root, tmp_path):
-    """Slurm does not notice a dead node in time to help. An indirect parameter has the model's options."""
-    shape = {"hosts": 3, "node_timeout": 300, "proctrack": "pgid", "slurm_root": slurm_root}
-    with NfsCluster(tmp_path / "shared", getattr(request, "param", {}), folder=short_folder, **shape) as cluster:
-        yield cluster
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ import pytest
 
 from slurm_ft.cli.templates import text
 from slurm_ft.core.events import Kind
-from tests.cluster.test_nfs import nfs_cluster  # noqa: F401
 from tests.nfs.job import PROGRAMS, GatedJob
 
 pytestmark = [pytest.mark.long, pytest.mark.compares]
@@ -21,7 +20,7 @@ ROUNDING = 1e-6
 
 
 @pytest.fixture
-def job(nfs_cluster, tmp_path):  # noqa: F811
+def job(nfs_cluster, tmp_path):
     return GatedJob(nfs_cluster, tmp_path / "gate")
 
 
@@ -69,14 +68,14 @@ def assert_replicas_trained(job, expected):
         assert steps.count(2) == 1, steps
 
 
-def test_titan(job, nfs_cluster, tmp_path):  # noqa: F811
+def test_titan(job, nfs_cluster, tmp_path):
     expected = undisturbed_titan_weights(nfs_cluster, tmp_path / "undisturbed")
     job.submit(3, f"--replicas 2 --min-replicas 2 --spares 1 --save-every 4 -- titan {TITAN}")
     train_through_faults(job)
     assert_replicas_trained(job, expected)
 
 
-def test_training_mesh(job, nfs_cluster, tmp_path):  # noqa: F811
+def test_training_mesh(job, nfs_cluster, tmp_path):
     expected = undisturbed_titan_weights(nfs_cluster, tmp_path / "undisturbed")
     template = text("mesh_diloco.py").replace("import Allocation,", "import Policy, Allocation,")
     template = template.replace('restart="replica",', 'restart="replica", policy=Policy(min_replicas=2),')
@@ -87,7 +86,7 @@ def test_training_mesh(job, nfs_cluster, tmp_path):  # noqa: F811
     assert_replicas_trained(job, expected)
 
 
-def test_trainer(job, nfs_cluster, tmp_path):  # noqa: F811
+def test_trainer(job, nfs_cluster, tmp_path):
     torchrun = ("torchrun", "--standalone", "--nproc-per-node=2", PROGRAMS / "trainer.py", str(STEPS))
     train_undisturbed(nfs_cluster, tmp_path / "undisturbed", *torchrun)
     expected = (tmp_path / "undisturbed" / "weights-0").read_text()

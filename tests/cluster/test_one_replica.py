@@ -9,8 +9,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.run_folder.paths import RunPaths
-from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
-from tests.local.test_keeper_on_demand import SHARDED
+from tests.cluster.jobs import PROGRAMS
+from tests.local.stand_ins import SHARDED
 
 SHAPE = ("--replicas", "1", "--nodes-per-replica", "2", "--spares", "1")
 BAD_GPU = """
@@ -19,7 +19,7 @@ exec python "$0" 100000
 """
 
 
-def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(submit):  # noqa: F811
+def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(submit):
     job = submit(*SHAPE, "--", "sh", "-c", BAD_GPU, str(PROGRAMS / "steps.py"))
     job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
     first = job.events(Kind.RUN_STARTED)[0].data
@@ -35,7 +35,7 @@ def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(su
 
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient_cluster")
-def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devcluster, submit):  # noqa: F811
+def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devcluster, submit):
     job = submit(*SHAPE, "--", "python", str(PROGRAMS / "steps.py"), "100000")
     job.until(Kind.PROGRESSED, 0)
     dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
@@ -54,7 +54,7 @@ def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devclust
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
-def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, tmp_path):  # noqa: F811
+def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, tmp_path):
     job = submit(*SHAPE, "--standby=off", "--", "python", SHARDED, str(tmp_path))
     job.until(Kind.PROGRESSED, 0)
     paths = RunPaths(job.run)

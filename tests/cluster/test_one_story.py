@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from slurm_ft.cli import cli
 from slurm_ft.observe.text import utc_time
 from tests.cluster.batch_run import BatchRun
-from tests.cluster.test_templates import Folder
-from tests.cluster.test_training import SLURM_FT, submit  # noqa: F401
+from tests.cluster.jobs import SLURM_FT
+from tests.cluster.user_folder import Folder
 from tests.waiting import STARTUP, wait_until
 
 PAIR = Path(__file__).parent / "programs" / "pair.py"
@@ -83,7 +83,7 @@ def test_all_views_name_the_true_cause(devcluster, tmp_path, fault):
         assert "incidents: 1" in others[2] and not re.search("replica |commit|keeper", log + others[0] + others[1])
 
 
-def test_stop_is_no_failure_in_any_view_or_in_slurm(submit, tmp_path, monkeypatch):  # noqa: F811
+def test_stop_is_no_failure_in_any_view_or_in_slurm(submit, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("job.sbatch").write_text(f"{HEADER}#SBATCH --nodes=2\nexec slurm-ft run -- python {PAIR} wait\n")
     job = submit("--", "job.sbatch")

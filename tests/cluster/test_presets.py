@@ -8,12 +8,11 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster import test_preemption, test_training
-from tests.cluster.test_limits import sessions, warn
+from tests.cluster import preemptible_job
+from tests.cluster.jobs import sessions, warn
 from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
 
-submit = test_training.submit  # the fixtures
-start = test_preemption.start
+start = preemptible_job.start  # the fixture
 pytestmark = [pytest.mark.long, pytest.mark.compares]
 LOAD = "--resume-args=--load {checkpoint}"
 TWO_NODES = ("--replicas=1", "--nodes-per-replica=2", "--ranks-per-node=1")

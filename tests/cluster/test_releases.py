@@ -19,7 +19,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import ENDLESS, PROGRAMS, Job
+from tests.cluster.jobs import ENDLESS, PROGRAMS, Job
 from tests.waiting import wait_until
 
 Submit = Callable[..., Job]

@@ -13,8 +13,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_failover import Managed, managed  # noqa: F401
-from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
+from tests.cluster.jobs import PROGRAMS, Job
+from tests.cluster.managed_job import Managed
 
 SRUN = """#!/bin/sh
 # The first job step of replica 1 never starts, and the real srun rejects the second.
@@ -32,7 +32,7 @@ LIMIT = 400 << 20
 
 
 @pytest.mark.long
-def test_launch_failures_do_not_count_as_program_failures(managed, tmp_path) -> None:  # noqa: F811
+def test_launch_failures_do_not_count_as_program_failures(managed, tmp_path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
     srun.write_text(SRUN.format(here=tmp_path))
@@ -50,7 +50,7 @@ def test_launch_failures_do_not_count_as_program_failures(managed, tmp_path) -> 
     assert len(job.events(Kind.STEP_LAUNCHED, 0)) == len(job.events(Kind.RANKS_STARTED, 0)) == 1
 
 
-def test_crash_loop_at_the_same_step_ends_the_run_early(submit) -> None:  # noqa: F811
+def test_crash_loop_at_the_same_step_ends_the_run_early(submit) -> None:
     budgets = ("--restarts-in-place", "1000", "--restarts-by-step", "1000")
     job: Job = submit("--replicas", "2", *budgets, "--", "python", str(PROGRAMS / "crash_at.py"), "4")
     out = job.finish(93)
@@ -81,7 +81,7 @@ def memory_limit(devcluster: DevCluster) -> Iterator[None]:
         group.rmdir()
 
 
-def test_oom_kill_is_reported_as_out_of_memory(memory_limit, submit, tmp_path) -> None:  # noqa: F811
+def test_oom_kill_is_reported_as_out_of_memory(memory_limit, submit, tmp_path) -> None:
     finish = tmp_path / "finish"
     eat = tmp_path / "eat"
     job: Job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "hungry.py"), str(finish), str(eat))

@@ -9,10 +9,8 @@ import pytest
 import slurm_ft
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
-from tests.cluster.test_training import PROGRAMS, submit
+from tests.cluster.jobs import PROGRAMS
 from tests.waiting import STARTUP
-
-__all__ = ["submit"]
 
 
 @pytest.mark.compares

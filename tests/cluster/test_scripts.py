@@ -14,13 +14,10 @@ from click.testing import CliRunner
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster import test_training
-from tests.cluster.test_limits import no_gap, program, sessions
-from tests.cluster.test_templates import Folder
-from tests.cluster.test_training import SLURM_FT, Job
+from tests.cluster.jobs import SLURM_FT, Job, sessions
+from tests.cluster.ledger import no_gap, program
+from tests.cluster.user_folder import Folder
 from tests.waiting import STARTUP, wait_until
-
-submit = test_training.submit  # the fixture
 
 HEADERS = (
     "--ntasks=8 --gpus-per-task=1",

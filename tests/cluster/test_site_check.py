@@ -7,7 +7,7 @@ import pytest
 
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import SLURM_FT
+from tests.cluster.jobs import SLURM_FT
 from tests.native import toolchain
 
 PREEMPTION = """

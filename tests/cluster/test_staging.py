@@ -14,8 +14,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster import test_training
-from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
+from tests.cluster import jobs
+from tests.cluster.jobs import PROGRAMS, Job
 from tests.waiting import wait_until
 
 
@@ -24,12 +24,12 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The Python of a small virtual environment, which finds slurm-ft and its dependencies through a .pth file."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
     (packages,) = (tmp_path / "env").glob("lib/python3*/site-packages")
-    source = Path(test_training.__file__).parents[2]
+    source = Path(__file__).parents[2]
     (packages / "shared.pth").write_text(f"{source}\n{sysconfig.get_path('purelib')}\n")
     slurm_ft = tmp_path / "env/bin/slurm-ft"
     slurm_ft.write_text(f"#!{tmp_path}/env/bin/python\nfrom slurm_ft.cli import main\nmain()\n")
     slurm_ft.chmod(0o755)
-    monkeypatch.setattr(test_training, "SLURM_FT", str(slurm_ft))
+    monkeypatch.setattr(jobs, "SLURM_FT", str(slurm_ft))
     return tmp_path / "env/bin/python"
 
 
@@ -43,7 +43,7 @@ def disk() -> Iterator[Path]:
 @pytest.mark.usefixtures("impatient_cluster")
 def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
     devcluster: DevCluster,
-    submit,  # type: ignore[no-untyped-def]  # noqa: F811
+    submit,  # type: ignore[no-untyped-def]
     python: Path,
     disk: Path,
     tmp_path: Path,
@@ -70,7 +70,7 @@ def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
     wait_until(lambda: not [*disk.glob("slurm-ft-*/*"), *disk.glob("*.tar")], 20, "nothing is left")
 
 
-def test_every_node_is_heard_despite_output_options(devcluster, submit, python, disk, tmp_path, monkeypatch):  # noqa: F811
+def test_every_node_is_heard_despite_output_options(devcluster, submit, python, disk, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     (tmp_path / "slurm-ft.toml").write_text('srun_args = ["--label", "--unbuffered"]')

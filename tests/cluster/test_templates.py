@@ -6,8 +6,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -20,9 +18,10 @@ from slurm_ft.observe.liveness import session_start
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.batch_run import BatchRun
+from tests.cluster.jobs import SLURM_FT
+from tests.cluster.user_folder import Folder
 from tests.waiting import STARTUP, wait_until
 
-SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 # With a minimum of one, the first replica can finish these few steps before the other has started.
 SMALL = ("--replicas", "2", "--min-replicas", "2", "--time", "5", "--local-run-dir")
 GPU = ("--gpus-per-node", "1")
@@ -74,25 +73,6 @@ def test_site_variant_is_any_script_with_an_existing_site(name: str) -> None:
     without_slurm = {"PATH": "/nowhere", "SLURM_FT_SITE": site}
     result = CliRunner().invoke(cli, ["submit", "--dry-run", "--", "true"], env=without_slurm)
     assert result.exit_code == 0, result.output
-
-
-class Folder:
-    """A user's working directory with a short dummy train.py."""
-
-    def __init__(self, cluster: DevCluster, place: Path) -> None:
-        self.place = place
-        shutil.copy(Path(__file__).with_name("programs") / "steps.py", place / "train.py")
-        (place / "pretrain_gpt.py").write_text("import sys\nassert '--exit-signal-handler' in sys.argv")
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1"}
-
-    def call(self, *argv: str, code: int = 0) -> str:
-        result = subprocess.run(
-            argv, env=self.environ, cwd=self.place, capture_output=True, text=True, errors="replace", timeout=STARTUP
-        )
-        job_logs = "\n".join(path.read_text(errors="replace") for path in self.place.glob("slurm-*.out"))
-        assert result.returncode == code, result.stdout + result.stderr + job_logs
-        return result.stdout + result.stderr
 
 
 @pytest.fixture

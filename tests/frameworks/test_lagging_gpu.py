@@ -5,11 +5,9 @@ import importlib.util
 import pytest
 
 from tests.frameworks.recipes import ALL_RECIPES_SECONDS, OPTIONS, assert_identical, command, repeated_updates
-from tests.gpu.environment import VIOLATION, emulated_gpu
+from tests.gpu.environment import LAGGING, VIOLATION, emulated_gpu
 from tests.local.running import a_run
 
-LAGGING = {"EMULATED_GPU_LAG": "0.03", "EMULATED_GPU_COPY_RATE": "5e6"}
-"""A snapshot's copies begin during the next forward pass, and are still running when its update is due."""
 FAULT = "1:5:backward"
 LONG = pytest.mark.long
 

@@ -3,36 +3,15 @@
 import contextlib
 import os
 import signal
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
+from tests.frameworks.kept_loop import LOOP, lines, results, undisturbed
 from tests.frameworks.recipes import OPTIONS
-from tests.local.running import PYTHON, a_run, environment
+from tests.local.running import PYTHON, a_run
 
 pytest.importorskip("torch")
-LOOP = str(Path(__file__).parents[1] / "local" / "programs" / "kept_loop.py")
-
-
-def lines(folder, name):
-    file = folder / name
-    return file.read_text().splitlines() if file.exists() else []
-
-
-def undisturbed(folder, wrapper, steps):
-    """Returns the results of two ranks under torchrun."""
-    folder = folder / "plain"
-    folder.mkdir()
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run([*torchrun, LOOP, wrapper, str(steps)], cwd=folder, env=environment(), check=True, timeout=300)
-    return results(folder)
-
-
-def results(folder):
-    return [lines(folder, f"result-{rank}") for rank in (0, 1)]
 
 
 @pytest.mark.long

@@ -5,15 +5,16 @@ import os
 
 import pytest
 
-from tests.frameworks import test_hooks
-from tests.frameworks.test_hooks import for_scripts, torch, transformers
-from tests.frameworks.test_verification import Annealed, healed, lightning_training, lose_all_ranks
+from tests.frameworks import in_process
+from tests.frameworks.in_process import for_scripts, torch, transformers
+from tests.frameworks.interruptions import healed, lose_all_ranks
+from tests.frameworks.script_variants import Annealed, lightning_training
 
 from slurm_ft.train.adapters import checkpoint_files  # isort: skip
 from slurm_ft.train.recovery import saver  # isort: skip
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
-script = test_hooks.script
+script = in_process.script
 ONLY_MODEL = {"save_only_model": True, "save_steps": 2}
 
 
@@ -120,7 +121,7 @@ def test_weights_at_the_path_of_a_complete_checkpoint_do_not_displace_it(script)
 
 class Shuffled(Annealed):
     def train_dataloader(self):
-        return torch.utils.data.DataLoader(test_hooks.DATA, 8, shuffle=True)
+        return torch.utils.data.DataLoader(in_process.DATA, 8, shuffle=True)
 
 
 class Validated(Annealed):
@@ -136,7 +137,7 @@ class Validated(Annealed):
     [(Validated, 0.0, []), (Annealed, 0.5, ["the RNG states"]), (Shuffled, 0.0, ["the order of the data"])],
 )
 def test_checkpoint_without_small_state_names_what_training_uses(script, monkeypatch, module_class, noise, expected):
-    monkeypatch.setattr(test_hooks.Net, "noise", noise)
+    monkeypatch.setattr(in_process.Net, "noise", noise)
     script.train = lightning_training(script, module_class)
     lose_all_ranks(script, after=6)
     script.attempt()
@@ -165,7 +166,7 @@ def changing_training(script, callback, normalizes):
             super().__init__()
             norm = torch.nn.BatchNorm1d(4) if normalizes else torch.nn.Tanh()
             self.backbone = torch.nn.Sequential(torch.nn.Linear(4, 4), norm, torch.nn.Dropout())
-            self.net = test_hooks.Net(4, 1)
+            self.net = in_process.Net(4, 1)
 
         def training_step(self, batch, index):
             if not any(each.replaying for each in script.protectors):
@@ -180,7 +181,7 @@ def changing_training(script, callback, normalizes):
         callbacks = [CALLBACKS[callback](script.pl.callbacks), script.pl.callbacks.ModelCheckpoint(folder)]
         trainer = script.pl.Trainer(max_epochs=4, logger=False, callbacks=callbacks, enable_progress_bar=False)
         module = Module()
-        trainer.fit(module, torch.utils.data.DataLoader(test_hooks.DATA, 8, shuffle=True))
+        trainer.fit(module, torch.utils.data.DataLoader(in_process.DATA, 8, shuffle=True))
         module.weight = torch.cat([tensor.flatten() for tensor in module.state_dict().values()])
         return module
 
@@ -203,7 +204,7 @@ def test_changes_between_epochs_resume_exactly(script, callback, normalizes, res
     script.train = changing_training(script, callback, normalizes)
 
     def kill():
-        raise test_hooks.Killed
+        raise in_process.Killed
 
     script.actions = dict.fromkeys((5, 7, 10, 14), kill)
     request_saves(script, 6, 12)
@@ -215,7 +216,7 @@ def test_changes_between_epochs_resume_exactly(script, callback, normalizes, res
 
 class ReadsOwnBatches:
     def train_dataloader(self):
-        return torch.utils.data.DataLoader(test_hooks.DATA, 4)
+        return torch.utils.data.DataLoader(in_process.DATA, 4)
 
     def training_step(self, dataloader_iter):
         self.before_step(self.global_step + 1)

@@ -5,16 +5,16 @@ import shutil
 
 import pytest
 
-from tests.frameworks import test_hooks
-from tests.frameworks.test_hooks import for_scripts, transformers
-from tests.frameworks.test_verification import kill, lose_all_ranks
+from tests.frameworks import in_process
+from tests.frameworks.in_process import for_scripts, transformers
+from tests.frameworks.interruptions import kill, lose_all_ranks
 
 from slurm_ft.run_folder.paths import RunPaths  # isort: skip
 from slurm_ft.run_folder.submission import begin_submission, read_submission  # isort: skip
 from slurm_ft.train import notices  # isort: skip
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-script = test_hooks.script
+script = in_process.script
 BOTH = for_scripts("trainer", "lightning")
 STEP_END = ("on_step_end", "on_train_batch_end")
 EPOCH_END = ("on_epoch_end", "on_train_epoch_end")
@@ -42,12 +42,12 @@ def stop_in(script, hooks, step, resumes=True):
         trainer.callbacks.insert(0, type("Stops", (script.pl.Callback,), dict.fromkeys(hooks, stop_lightning))())
         original(trainer, *args, ckpt_path=last("out/*.ckpt"))
 
-    is_trainer = isinstance(script, test_hooks.TrainerScript)
+    is_trainer = isinstance(script, in_process.TrainerScript)
     owner, method = (script.module.Trainer, train) if is_trainer else (script.pl.Trainer, fit)
     name = method.__name__
     script.monkeypatch.setattr(owner, name, functools.partialmethod(method, getattr(owner, name)))
-    script.monkeypatch.setattr(test_hooks, "SAVE_EVERY", step)
-    script.monkeypatch.setattr(test_hooks.Net, "noise", 0.5)
+    script.monkeypatch.setattr(in_process, "SAVE_EVERY", step)
+    script.monkeypatch.setattr(in_process.Net, "noise", 0.5)
     start_job(script)
 
 

@@ -1,54 +1,28 @@
 """Trainer, Lightning and keep() under real faults, judged against the same script without slurm-ft's protection."""
 
-import importlib.util
 import os
 
 import pytest
 
 from slurm_ft.core.events import Kind
+from tests.frameworks import recipe_runs
+from tests.frameworks.recipe_runs import finish, start, stated_costs
 from tests.frameworks.recipes import (
     ALL_RECIPES_SECONDS,
-    OPTIONS,
     added_waits,
     assert_no_loss,
-    command,
     records,
     repeated_updates,
     results,
 )
 from tests.gpu.environment import VIOLATION, emulated_gpu
-from tests.local.running import a_run
 
-PACKAGES = {"keep": "accelerate", "trainer": "transformers", "lightning": "lightning", "trl": "trl"}
-
-
-@pytest.fixture
-def run(tmp_path):
-    with a_run(tmp_path) as run:
-        run.environment["OMP_NUM_THREADS"] = "1"
-        yield run
-
-
-def start(run, program, recipes, *options, ranks=3):
-    if not importlib.util.find_spec(PACKAGES[program]):
-        pytest.skip(f"needs {PACKAGES[program]}: scripts/test --all installs it")
-    run.start(*OPTIONS, f"--ranks-per-node={ranks}", *options, command=command(program, **recipes))
-
-
-def finish(run):
-    """Returns the run's output and the ranks' logs."""
-    code, output = run.ended(ALL_RECIPES_SECONDS)
-    assert code == 0, output
-    return output + "".join(log.read_text() for log in run.paths.root.rglob("*.log"))
+run = recipe_runs.run  # the fixture
 
 
 def train(run, program, recipes, ranks=3):
     start(run, program, recipes, ranks=ranks)
     return finish(run)
-
-
-def stated_costs(run):
-    return [event.data["failed_rank"] for event in run.events(Kind.PROTECTION)]
 
 
 STOPS_EARLY = {"patience": 2, "save_steps": 4, "load_best_model_at_end": True}

@@ -5,9 +5,10 @@ import itertools
 
 import pytest
 
-from tests.frameworks import test_hooks, test_verification
-from tests.frameworks.test_hooks import for_scripts, torch
-from tests.frameworks.test_verification import Refused, kill, lightning_training, lose_all_ranks, with_hook
+from tests.frameworks import in_process, interruptions
+from tests.frameworks.in_process import for_scripts, torch
+from tests.frameworks.interruptions import Refused, kill, lose_all_ranks
+from tests.frameworks.script_variants import lightning_training, with_hook
 
 from slurm_ft.run_folder.submission import Submission  # isort: skip
 from slurm_ft.train import notices  # isort: skip
@@ -16,8 +17,8 @@ from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes  # isort:
 from slurm_ft.train.state.errors import InvalidState  # isort: skip
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-script = test_hooks.script
-refusals_raise = test_verification.refusals_raise
+script = in_process.script
+refusals_raise = interruptions.refusals_raise
 BOTH = for_scripts("trainer", "lightning")
 
 
@@ -29,7 +30,7 @@ def as_in_a_large_model(monkeypatch):
 
 @pytest.fixture
 def dropout(monkeypatch):
-    monkeypatch.setattr(test_hooks.Net, "noise", 0.5)
+    monkeypatch.setattr(in_process.Net, "noise", 0.5)
 
 
 def optimizer_of(trainer):
@@ -50,7 +51,7 @@ def reset_optimizer(callback, model, trainer):
 
 @BOTH
 @pytest.mark.parametrize(("moment", "hook"), [("train", initialize), ("epoch", shrink), ("epoch", reset_optimizer)])
-@pytest.mark.parametrize(("fail", "first_step"), [(test_hooks.Script.fail, 8), (lose_all_ranks, 6)])
+@pytest.mark.parametrize(("fail", "first_step"), [(in_process.Script.fail, 8), (lose_all_ranks, 6)])
 def test_what_a_repeated_hook_changes_is_loaded_again(script, dropout, moment, hook, fail, first_step):
     with_hook(script, moment, hook)
     fail(script)
@@ -108,7 +109,7 @@ def test_training_does_not_go_on_if_the_second_load_fails(script, monkeypatch, m
 
 class Plain:
     def train_dataloader(self):
-        return torch.utils.data.DataLoader(test_hooks.DATA, 8)
+        return torch.utils.data.DataLoader(in_process.DATA, 8)
 
 
 class ShrinksLast(Plain):

@@ -9,8 +9,8 @@ import signal
 import pytest
 
 from slurm_ft.core.events import Kind
+from tests.frameworks.recipe_runs import finish, run, start, stated_costs  # noqa: F401
 from tests.frameworks.recipes import added_waits, assert_identical, records, repeated_updates
-from tests.frameworks.test_recovery import finish, run, start, stated_costs  # noqa: F401
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.snapshots import newest_snapshot, read_piece
 

@@ -12,32 +12,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.frameworks import test_hooks
-from tests.frameworks.test_hooks import for_scripts, torch
+from tests.frameworks import in_process, interruptions
+from tests.frameworks.in_process import for_scripts, torch
+from tests.frameworks.interruptions import Refused, healed, kill, lose_all_ranks
+from tests.frameworks.script_variants import Annealed, lightning_training, with_hook
 
 from slurm_ft.train import notices  # isort: skip
 from slurm_ft.train.adapters import script_attributes  # isort: skip
 from slurm_ft.train.recovery import opening  # isort: skip
-from slurm_ft.train.recovery.jit import trigger  # isort: skip
-from slurm_ft.train.runtime import refusal  # isort: skip
 from slurm_ft.train.state import datasets, fingerprint  # isort: skip
 from slurm_ft.util import private  # isort: skip
 
+refusals_raise = interruptions.refusals_raise  # the fixture
+
 pytestmark = pytest.mark.filterwarnings("ignore")
-script = test_hooks.script
+script = in_process.script
 WEIGHT = torch.randn(64, 32, generator=torch.Generator().manual_seed(0))
-
-
-class Refused(BaseException):
-    pass
-
-
-@pytest.fixture(autouse=True)
-def refusals_raise(monkeypatch):
-    def refuse(cause, hint):
-        raise Refused(cause)
-
-    monkeypatch.setattr(refusal, "refuse", refuse)
 
 
 def of(*shards):
@@ -80,19 +70,6 @@ def test_description_shows_another_split_without_loading_an_example():
     assert split(1) == split(1) != split(2)
 
 
-def lose_all_ranks(script, after=test_hooks.FAILS_AFTER, **options):
-    def kill():
-        trigger.disarm(*trigger._writers)
-        raise test_hooks.Killed
-
-    script.actions[after + 1] = kill
-    assert script.attempt(**options) is None
-
-
-def healed(script):
-    return [(each["source"], each["source_step"]) for each in script.sent("progress") if each.get("phase") == "healed"]
-
-
 def spoil(checkpoint):
     """Replaces the weights, as another run in the same directory would."""
     if checkpoint.is_dir():
@@ -107,7 +84,7 @@ def spoil(checkpoint):
 
 @for_scripts("trainer", "lightning")
 def test_ordinary_checkpoint_restores_the_rng_states_and_is_not_written_again(script, monkeypatch):
-    monkeypatch.setattr(test_hooks.Net, "noise", 0.5)
+    monkeypatch.setattr(in_process.Net, "noise", 0.5)
     lose_all_ranks(script)
     (checkpoint,) = (script.folder / "out").iterdir()
     os.utime(checkpoint / "optimizer.pt" if checkpoint.is_dir() else checkpoint, (1, 1))
@@ -141,7 +118,7 @@ def test_checkpoint_with_other_weights_falls_back_to_an_older_one(script):
 @for_scripts("trainer", "lightning")
 def test_other_data_stops_a_restart_but_not_a_resubmission(script, monkeypatch):
     script.fail()
-    monkeypatch.setattr(test_hooks, "DATA", test_hooks.DATA[::-1])
+    monkeypatch.setattr(in_process, "DATA", in_process.DATA[::-1])
     with pytest.raises(Refused, match="the training data has changed"):
         script.attempt()
     assert healed(script) == []
@@ -190,53 +167,9 @@ def test_csv_log_has_each_step_once(script, version, monkeypatch):
     assert logs[-1][0] <= 7
 
 
-def lightning_training(script, module_class, **options):
-    """Returns a `train` for the script, with a module that creates its own data loader."""
-
-    def train(folder):
-        class Module(module_class, script.pl.LightningModule):
-            def __init__(self):
-                super().__init__()
-                self.net = test_hooks.Net(4, 1)
-
-            def training_step(self, batch, index):
-                if not any(each.replaying for each in script.protectors):
-                    script.before_step(self.global_step + 1)
-                return self.net(**batch)["loss"] * getattr(self, "scale", 1.0)
-
-            training_step = getattr(module_class, "training_step", training_step)
-
-            def configure_optimizers(self):
-                return torch.optim.SGD(self.parameters(), 0.1)
-
-        checkpoints = script.pl.callbacks.ModelCheckpoint(folder)
-        module = Module()
-        quiet = {"logger": False, "enable_progress_bar": False}
-        script.pl.Trainer(max_epochs=3, callbacks=checkpoints, **quiet, **options).fit(module)
-        return module.net
-
-    return train
-
-
-class Annealed:
-    scale = 1.0
-
-    def train_dataloader(self):
-        return torch.utils.data.DataLoader(test_hooks.DATA, 8)
-
-    def on_train_epoch_end(self):
-        self.scale /= 2
-
-    def on_save_checkpoint(self, checkpoint):
-        checkpoint["scale"] = self.scale
-
-    def on_load_checkpoint(self, checkpoint):
-        self.scale = checkpoint["scale"]
-
-
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return iter(test_hooks.DATA)
+        return iter(in_process.DATA)
 
 
 class AnnealedOnStream(Annealed):
@@ -246,7 +179,7 @@ class AnnealedOnStream(Annealed):
 
 class SplitsLate:
     def train_dataloader(self):
-        return torch.utils.data.DataLoader(torch.utils.data.random_split(test_hooks.DATA, [24, 8])[0], 6)
+        return torch.utils.data.DataLoader(torch.utils.data.random_split(in_process.DATA, [24, 8])[0], 6)
 
 
 @for_scripts("lightning")
@@ -275,7 +208,7 @@ class Counts(Annealed):
 
 class Curriculum:
     def train_dataloader(self):
-        return torch.utils.data.DataLoader(test_hooks.DATA[self.current_epoch :][:24], 6)
+        return torch.utils.data.DataLoader(in_process.DATA[self.current_epoch :][:24], 6)
 
 
 @for_scripts("lightning")
@@ -290,10 +223,6 @@ def test_replay_advances_no_counter_and_moves_no_reload(script, module_class, op
     weights = script.attempt()
     assert script.steps == list(range(step, 13))
     assert weights == script.undisturbed()
-
-
-def kill():
-    raise test_hooks.Killed
 
 
 @for_scripts("trainer", "lightning")
@@ -371,27 +300,6 @@ def test_resumed_training_says_that_its_best_checkpoint_is_gone(script, monkeypa
 class UnreadableConfig(collections.UserDict):
     def __getitem__(self, key):
         raise LookupError("a mandatory value is missing")
-
-
-def with_hook(script, moment, hook):
-    """Gives the script a callback whose `hook(callback, model, trainer)` runs when a train, epoch or step begins."""
-    is_trainer = isinstance(script, test_hooks.TrainerScript)
-    owner = script.module.Trainer if is_trainer else script.pl.Trainer
-    lightning_names = {"train": "on_train_start", "epoch": "on_train_epoch_start", "step": "on_train_batch_start"}
-    create = owner.__init__
-
-    def create_with_callback(trainer, *args, **kwargs):
-        def run(callback, *args, **kwargs):
-            hook(callback, trainer.model if is_trainer else trainer.lightning_module.net, trainer)
-
-        create(trainer, *args, **kwargs)
-        if is_trainer:
-            own = type("Own", (test_hooks.transformers.TrainerCallback,), {f"on_{moment}_begin": run})
-            trainer.callback_handler.callbacks.insert(0, own())
-        else:
-            trainer.callbacks.insert(0, type("Own", (script.pl.Callback,), {lightning_names[moment]: run})())
-
-    script.monkeypatch.setattr(owner, "__init__", create_with_callback)
 
 
 @for_scripts("trainer", "lightning")

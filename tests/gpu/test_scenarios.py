@@ -14,7 +14,7 @@ from slurm_ft.core import known_errors
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import environment
 from tests.native import toolchain
-from tests.unit.agent.test_environ import CONTEXT
+from tests.unit.agent.rank_environments import CONTEXT
 
 MONITORING_IN_A_RANK = rank_environment({}, CONTEXT, {}).get("TORCH_NCCL_ENABLE_MONITORING", "1")
 

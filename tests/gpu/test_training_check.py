@@ -10,8 +10,7 @@ import pytest
 
 import slurm_ft
 from slurm_ft.training_check import PART_NAMES
-from tests.frameworks.test_lagging_gpu import LAGGING
-from tests.gpu.environment import emulated_gpu
+from tests.gpu.environment import LAGGING, emulated_gpu
 from tests.local.running import PYTHON, SLURM_FT, environment
 from tests.processes import lives
 from tests.waiting import STARTUP, wait_until

@@ -1,7 +1,6 @@
 """Periodic, unrequested and final checkpoints in real runs."""
 
 import importlib.util
-import json
 import os
 import shutil
 import signal
@@ -15,13 +14,10 @@ from slurm_ft.observe import report
 from slurm_ft.observe.render import page
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
+from tests.local.run_records import listed
 from tests.local.running import PYTHON
 
 PROGRAM = (PYTHON, str(Path(__file__).with_name("programs") / "checkpoints.py"))
-
-
-def listed(run):
-    return json.loads(run.paths.saved.read_text())["saves"] if run.paths.saved.exists() else []
 
 
 def on_disk(run):

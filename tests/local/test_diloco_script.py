@@ -8,8 +8,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.gpu.environment import VIOLATION, available, emulated_gpu
+from tests.local.run_records import healed
 from tests.local.running import PYTHON, Run
-from tests.local.test_training_scripts import healed
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torchft")

@@ -2,31 +2,16 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
+from tests.local.jit_writes import WRITER, release, results
 from tests.local.running import PYTHON
-
-WRITER = str(Path(__file__).parent / "programs" / "jit_writer.py")
 
 
 def start(run, *options):
     return run.start("--timeout=kill=0.1", "--timeout=stop=0.1", *options, command=(PYTHON, WRITER, str(run.folder)))
-
-
-def release(run, folder, attempt, rank, packets=8):
-    """Lets the write finish once the rank has lived to send this many more packets."""
-    file = folder / f"writing-{attempt}-{rank}"
-    run.wait_until(file.exists)
-    size = file.stat().st_size
-    run.wait_until(lambda: file.stat().st_size >= size + packets, what=f"rank {rank} keeps writing")
-    (folder / f"release-{attempt}").touch()
-
-
-def results(run):
-    return [(event.data["attempt"], event.data.get("step")) for event in run.events(Kind.JIT_ENDED)]
 
 
 @pytest.mark.compares

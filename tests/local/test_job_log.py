@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.local.test_failover import head_processes
+from tests.local.head_loss import head_processes
 
 PROGRAM = """
 import os

@@ -1,11 +1,8 @@
 """Keepers that start because a rank asks for them. tests/cluster/test_one_replica.py covers a lost node."""
 
-from pathlib import Path
-
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON
-
-SHARDED = str(Path(__file__).parent / "programs" / "sharded.py")
+from tests.local.stand_ins import SHARDED
 
 
 def test_keeper_off_refuses_the_request(run):

@@ -13,6 +13,7 @@ import pytest
 from slurm_ft.agent.network import free_port
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON
+from tests.local.stand_ins import QUICK_LAUNCHER
 from tests.processes import lives
 
 RECORD = """
@@ -32,15 +33,6 @@ OWN_VARIABLES = {
     "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID",
     "TORCHELASTIC_USE_AGENT_STORE", "VIEW", "_", "SHLVL", "PWD", "no_proxy", "NO_PROXY",
 }  # fmt: skip
-
-# A patched launcher's path through slurm-ft, without the seconds that importing torch takes.
-QUICK_LAUNCHER = """
-import sys
-from slurm_ft.train.runtime import launcher
-from slurm_ft.train.patches.launchers import Launch, LaunchedProcess
-argv = [sys.executable, *sys.argv[2:]]
-launcher.run(Launch("quick", int(sys.argv[1]), (1, 2), lambda env: LaunchedProcess(argv, env)))
-"""
 
 
 @pytest.fixture(autouse=True)

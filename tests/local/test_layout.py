@@ -10,6 +10,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
+from tests.local.run_records import layouts, unverified
 from tests.local.running import PYTHON
 
 STAND_INS = {
@@ -71,14 +72,6 @@ def start(run, origin, replicas, before="", spares=0, after=""):
     policy = Policy(min_replicas=replicas)
     open_run(run.paths, RunSpec("train", replica, replicas, spares, "local", policy, layout=origin).validate())
     run._begin([PYTHON, "-m", "slurm_ft.submit.local_run", str(run.paths.root), "L1"])
-
-
-def layouts(run):
-    return [[len(hosts) for hosts in event.data["replicas"]] for event in run.events(Kind.RUN_STARTED)]
-
-
-def unverified(run):
-    return [event for event in run.events(Kind.NOTE) if "could not check that the replicas" in event.data["text"]]
 
 
 def world_sizes(run):

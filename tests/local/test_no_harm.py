@@ -12,8 +12,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.jit_files import TRAINING_NOTES
+from tests.local.offline_wandb import OFFLINE
 from tests.local.running import PYTHON, a_run
-from tests.local.test_trackers import OFFLINE
 from tests.waiting import STARTUP
 
 PROGRAM = Path(__file__).with_name("programs") / "ordinary.py"

@@ -11,7 +11,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests import without_pidfd
-from tests.local.test_failover import QUICK, lose_the_head, started
+from tests.local.head_loss import QUICK, lose_the_head, started
 
 ROOT = Path(__file__).parents[2]
 CONDA_PYTHON = ROOT / ".conda-python/bin/python"

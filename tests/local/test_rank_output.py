@@ -7,7 +7,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.util.files import write_json
 from tests.local.running import PYTHON
-from tests.local.test_launchers import QUICK_LAUNCHER
+from tests.local.stand_ins import QUICK_LAUNCHER
 
 PROGRAM = """
 import os, sys, time

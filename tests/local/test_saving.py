@@ -10,8 +10,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
+from tests.local.run_records import listed
 from tests.local.running import PYTHON, Run
-from tests.local.test_checkpoints import listed
 
 SAVES = """
 import os, sys, time

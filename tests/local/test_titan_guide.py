@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
+from tests.local.run_records import healed
 from tests.local.running import PYTHON, Run, run_command
-from tests.local.test_training_scripts import healed
 
 PAGE = (Path(__file__).parents[2] / "docs" / "titan.md").read_text()
 SECTION = PAGE.partition("## A small run on CPUs")[2].partition("\n## ")[0]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 from slurm_ft.core.events import Kind
+from tests.local.run_records import layouts, unverified
 from tests.local.running import Run
-from tests.local.test_layout import layouts, unverified
 
 PLAIN = """
 import torch

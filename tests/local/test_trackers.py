@@ -13,18 +13,10 @@ from typing import Any
 import pytest
 
 from slurm_ft.train.patches.wandb import newest_step
+from tests.local.offline_wandb import OFFLINE
 from tests.local.running import Run
 
 WANDB = str(Path(sys.executable).with_name("wandb"))
-OFFLINE = {
-    "WANDB_MODE": "offline",
-    "WANDB_ERROR_REPORTING": "false",
-    "WANDB_X_DISABLE_STATS": "true",
-    "WANDB_X_DISABLE_META": "true",
-    "WANDB_CONSOLE": "off",
-    "WANDB_SILENT": "true",
-}
-"""Disables W&B's network access and system monitoring."""
 KEPT = 50
 KILLED = 77
 LAST = 120

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from tests.gpu.environment import VIOLATION, available, emulated_gpu
+from tests.local.run_records import healed
 from tests.local.running import PYTHON, Run, environment, run_command
 from tests.manual_diff import BEFORE, PAGE
 
@@ -24,11 +25,6 @@ def train(run: Run, name: str, steps: int) -> None:
     # Without --min-replicas, one replica could finish before the other has imported torch.
     options = ("--replicas=2", "--ranks-per-node=2", "--min-replicas=2")
     run.start(*options, command=(PYTHON, str(PROGRAM), f"{name}.py"))
-
-
-def healed(run: Run, replica: int, attempt: int) -> list[Event]:
-    phases = run.events(Kind.PHASE, replica)
-    return [event for event in phases if event.data.get("source") == "peer" and event.data["attempt"] == attempt]
 
 
 @pytest.mark.compares

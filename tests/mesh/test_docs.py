@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import re
 import runpy
-import sys
 import textwrap
 from pathlib import Path
 
@@ -13,26 +10,10 @@ import pytest
 
 from slurm_ft import Run
 from slurm_ft.mesh import lasting_memory
-from tests.local.running import run_command
+from tests.mesh.manual_examples import ROOT, examples, output_of
 from tests.native import toolchain
 
-ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = ROOT / "sbatch_templates" / "mesh_train.py"
-
-
-def examples(heading: str) -> list[str]:
-    """Returns the Python blocks of a section of docs/meshes.md."""
-    page = (ROOT / "docs" / "meshes.md").read_text(encoding="utf-8")
-    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-
-
-def output_of(example: str, folder: Path, *arguments: str, **variables: str) -> list[str]:
-    (folder / "example.py").write_text(example)
-    argv = [sys.executable, "example.py", *arguments]
-    done = run_command(argv, cwd=folder, env=os.environ | variables)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
 
 
 @pytest.mark.compares

@@ -12,7 +12,7 @@ import pytest
 from slurm_ft import Actor, Allocation, endpoint
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, CallTimeout, RestoreError, SupervisionError, context
-from tests.mesh.test_docs import examples, output_of
+from tests.mesh.manual_examples import examples, output_of
 from tests.waiting import STARTUP, wait_until
 
 pytestmark = [pytest.mark.compares, pytest.mark.usefixtures("pickled_by_value")]

@@ -1,14 +1,12 @@
 """Remote writes through libfabric, using providers that need no RDMA hardware."""
 
-import ctypes.util
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.native import toolchain
-
-needs_libfabric = pytest.mark.skipif(ctypes.util.find_library("fabric") is None, reason="libfabric is not installed")
+from tests.native.marks import needs_libfabric
 
 
 def run(program: str, provider: str, **environ: str) -> str:

@@ -1,37 +1,18 @@
 """Runs scripts/dev/gpu_check on fake devices, to catch bugs in the script before it reaches real GPUs."""
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.gpu.environment import emulated_gpu
 from tests.native import toolchain
+from tests.native.gpu_check_script import gpu_check, rows
 
-SCRIPT = toolchain.ROOT / "scripts" / "dev" / "gpu_check"
 KILLED_RANK = "state of a killed rank"
 NEEDS_MORE = {
     "memory has a holder in the probes": "the probes see no process",
 }
-
-
-def gpu_check(folder: Path, environ: dict[str, str], *arguments: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        [sys.executable, str(SCRIPT), "--mib", "1", *arguments],
-        env={**os.environ, **environ},
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=4 * toolchain.LIMIT,  # up to 14 parts, several of which import torch
-    )
-
-
-def rows(text: str) -> dict[str, tuple[str, str]]:
-    cells = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
-    return {cell[0]: (cell[1], cell[2]) for cell in cells if len(cell) == 3 and cell[0] not in ("part", "---")}
 
 
 @pytest.mark.parametrize(

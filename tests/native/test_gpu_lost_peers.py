@@ -1,17 +1,22 @@
 """No call of a GPU communicator blocks when a peer is missing, and aborts leave nothing behind."""
 
 import contextlib
-import time
 
 import pytest
 
-from slurm_ft.native import Aborted, NativeError, TimedOut
+from slurm_ft.native import Aborted
 from tests.native import toolchain
+from tests.native.lost_peers import (
+    check_aborts_during_setup,
+    check_fifty_aborts,
+    check_new_group_beside_abandoned_setup,
+    check_new_group_beside_stuck_collective,
+    check_stuck,
+    growth,
+    join_alone,
+)
 from tests.native.members import Members
 from tests.waiting import wait_until
-
-MOMENT = 1.0 if toolchain.REAL_ROCM else 0.05
-"""Seconds in which a call usually gets to where it waits for its peers."""
 
 
 @pytest.fixture
@@ -27,34 +32,9 @@ def start(monkeypatch):
         yield start_members
 
 
-def check_stuck(members, name, rank=0):
-    with pytest.raises(TimedOut):
-        members.one(rank, "wait", name, MOMENT)
-
-
-def join_alone(members, name):
-    group = members.one(0, "new_id")
-    members.one(0, "create", name, group, 2)
-    check_stuck(members, name)
-    return group
-
-
 @toolchain.fake_and_real
 def test_new_group_works_beside_an_abandoned_setup_and_an_abort_ends_that(start, platform):
-    members = start(platform)
-    group = join_alone(members, "old")
-    members.check_new_group()
-
-    members.one(0, "abort", "old")
-    wait_until(lambda: members.one(0, "is_idle"))
-
-    members.one(1, "create", "old", group, 2)  # too late
-    with pytest.raises(NativeError):
-        members.one(1, "wait", "old", MOMENT)
-    with pytest.raises(Aborted):
-        members.one(0, "wait", "old")
-    members.both("close", "old", 0)
-    members.check_new_group()
+    check_new_group_beside_abandoned_setup(start(platform))
 
 
 @toolchain.fake_and_real
@@ -67,17 +47,7 @@ def test_late_peer_can_join_after_a_wait_has_timed_out(start, platform):
 
 @pytest.mark.real_rocm
 def test_setup_can_be_aborted_at_any_point(start):
-    members = start()
-    members.check_new_group()
-    began = time.monotonic()
-    members.connect("timed")
-    duration = time.monotonic() - began
-    for tenth in range(10):
-        members.both("create", "group", members.one(0, "new_id"), 2)
-        time.sleep(duration * tenth / 10)
-        members.both("abort", "group")
-        members.both("close", "group")
-    members.check_new_group()
+    check_aborts_during_setup(start())
 
 
 @pytest.mark.real_rocm
@@ -170,42 +140,7 @@ def test_collective_that_blocks_to_connect_can_be_aborted(start):
 
 @pytest.mark.real_rocm
 def test_new_group_beside_a_stuck_collective_connects_once_that_is_aborted(start):
-    members = start()
-    members.connect("old")
-    members.one(0, "add", "old")
-    members.both("create", "new", members.one(0, "new_id"), 2)
-    with contextlib.suppress(TimedOut):  # RCCL's setup may wait for the stuck kernel
-        members.one(0, "wait", "new", 5 * MOMENT)
-    members.both("abort", "old")
-    members.both("wait", "new")
-    members.check_sum("new")
-
-
-def growth(members, cycle, count):
-    """Returns by how much the usage of rank 0 grows in `count` cycles, after the libraries have filled their pools."""
-    for _ in range(5):
-        cycle()
-    before = members.one(0, "usage")
-    for _ in range(count):
-        cycle()
-    grown = {name: value - before[name] for name, value in members.one(0, "usage").items()}
-    print(f"growth in {count} cycles: {grown}")
-    return grown
-
-
-def check_fifty_aborts(members, descriptors_per_group=0, device_kib_per_group=0):
-    def cycle():
-        members.connect("group")
-        members.check_sum("group")
-        members.one(0, "add", "group")
-        members.both("abort", "group")
-        members.both("close", "group")
-
-    grown = growth(members, cycle, 50)
-    assert grown["threads"] <= 2  # those of the last group may still be exiting
-    assert grown["descriptors"] <= 50 * descriptors_per_group
-    assert grown["device KiB"] <= 50 * device_kib_per_group
-    assert grown["host KiB"] < 1024
+    check_new_group_beside_stuck_collective(start())
 
 
 @toolchain.fake_and_real

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.native.test_gpu_check import gpu_check, rows
+from tests.native.gpu_check_script import gpu_check, rows
 from tests.waiting import STARTUP
 
 pytestmark = [pytest.mark.real_rocm, pytest.mark.compares]

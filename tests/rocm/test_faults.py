@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster.test_training import submit  # noqa: F401
+from tests.cluster.conftest import submit  # noqa: F401
 
 pytestmark = [pytest.mark.real_rocm, pytest.mark.compares]
 

@@ -8,7 +8,7 @@ import numpy
 import pytest
 
 from slurm_ft.native import Communicator, Memory, PeerLost, load, unique_id
-from tests.native import test_gpu_lost_peers as within_a_node
+from tests.native import lost_peers
 from tests.native.groups import LIMIT, Ranks
 from tests.native.members import Members, serve
 
@@ -92,22 +92,22 @@ def test_abort_does_not_wait_for_a_silent_node(start):
     members.connect("old", 3)
     os.kill(members.pid(2), signal.SIGSTOP)
     members.both("add", "old")
-    within_a_node.check_stuck(members, "old")
+    lost_peers.check_stuck(members, "old")
     members.both("abort", "old")
     members.check_new_group()
 
 
 def test_setup_can_be_aborted_at_any_point(start):
-    within_a_node.test_setup_can_be_aborted_at_any_point(start)
+    lost_peers.check_aborts_during_setup(start())
 
 
 def test_new_group_beside_an_abandoned_setup(start):
-    within_a_node.test_new_group_works_beside_an_abandoned_setup_and_an_abort_ends_that(start, "rocm")
+    lost_peers.check_new_group_beside_abandoned_setup(start("rocm"))
 
 
 def test_new_group_beside_a_stuck_collective(start):
-    within_a_node.test_new_group_beside_a_stuck_collective_connects_once_that_is_aborted(start)
+    lost_peers.check_new_group_beside_stuck_collective(start())
 
 
 def test_fifty_aborts_and_new_groups_leak_nothing(start):
-    within_a_node.check_fifty_aborts(start())
+    lost_peers.check_fifty_aborts(start())

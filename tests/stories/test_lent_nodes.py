@@ -12,8 +12,8 @@ from slurm_ft.core.transitions import fold, observe
 from slurm_ft.head.exclusion import _unwanted
 from slurm_ft.observe import explain
 from slurm_ft.observe.event_lines import EventFormatter
-from tests.stories.test_lost_nodes import ECC, ending, fail_until_given_up
-from tests.stories.test_node_records import failures
+from tests.stories.endings import ECC, ending, fail_until_given_up
+from tests.stories.node_failures import failures
 from tests.virtual.cluster import training
 from tests.world import World
 

@@ -9,10 +9,10 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
+from tests.stories.endings import ECC, ending, fail_until_given_up
 from tests.virtual.cluster import HEAD, running, training
 from tests.world import World
 
-ECC = "CUDA error: uncorrectable ECC error encountered"
 NO_RESTARTS = {"in_place": Budget(0, 1.0), "step": Budget(0, 1.0)}
 
 
@@ -33,25 +33,6 @@ def lose(world, replica, index=0):
         else:
             world.refused(replica)
     world.take(Kind.HOST_REMOVED, host=host)
-
-
-def fail_until_given_up(world, replica, what):
-    while world.code is None and not world.replica(replica).is_given_up:
-        if world.asked.get(replica) == "clear":
-            world.cleared(replica)
-        elif world.asked.get(replica) == "end":
-            world.exit(replica)
-        elif world.running.get(replica):
-            current = world.replica(replica)
-            world.take(Kind.RANK_FAILED, replica, attempt=current.attempt, host=current.hosts[-1], what=what, code=1)
-        else:
-            world.join(replica)
-
-
-def ending(world):
-    world.settle()
-    data = world.recorded[-1].data
-    return data["code"], data["reason_code"], data["why"]
 
 
 def lost(names):

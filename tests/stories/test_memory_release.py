@@ -5,7 +5,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import FREE, IN_PLACE, State
-from tests.stories.test_state_given_up import STEP, crash, given_up, report, trained
+from tests.stories.crash_loops import STEP, crash, given_up, report, trained
 
 ONE_RESTART = Policy(in_place=Budget(1, 600.0), step=Budget(0, 600.0))
 

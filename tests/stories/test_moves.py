@@ -11,7 +11,7 @@ from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import RANKS_RUN, State
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from tests.stories.test_restart_policy import recover, training
+from tests.stories.restarts import recover, training
 
 NO_RESTARTS = Policy(in_place=Budget(0, 600.0), step=Budget(0, 600.0))
 

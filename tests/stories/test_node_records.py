@@ -5,13 +5,8 @@ import signal
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.node_records import tally
+from tests.stories.node_failures import failures
 from tests.virtual.cluster import HEAD, training
-
-
-def failures(cluster):
-    (job,) = tally.read(cluster.paths)[0].jobs.values()
-    return [(entry.node, entry.cause, entry.times) for record in job.records(8) for entry in record.failures]
 
 
 @pytest.mark.parametrize(("hosts", "node"), [(1, "node0"), (2, "node0"), (2, "node3")])

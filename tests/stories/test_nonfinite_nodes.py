@@ -8,7 +8,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
-from tests.stories.test_restart_policy import recover, training
+from tests.stories.restarts import recover, training
 
 
 def check(world):

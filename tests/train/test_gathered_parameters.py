@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from slurm_ft import env
 from slurm_ft.train.kept import keep
 from slurm_ft.train.state import parallelism
-from tests.train.test_kept_faults import keeper, train  # noqa: F401
+from tests.train.fake_keeper import keeper, train  # noqa: F401
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 import step_workers as workers
-from test_titan_per_step import events, train
+from step_runs import events, train
 from titan_workers import assert_same_weights
 
 

@@ -29,8 +29,8 @@ from slurm_ft.train.state.checksums import checksum
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.tensor_layout import plan
-from tests.unit.keeper.test_copies import Gate, refuse
-from tests.unit.keeper.test_write_behind import cluster  # noqa: F401
+from tests.unit.keeper.nodes import Gate, refuse
+from tests.unit.keeper.storing_cluster import cluster  # noqa: F401
 from tests.waiting import wait_until
 
 PACED = SnapshotPolicy()

@@ -16,7 +16,7 @@ from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.tensor_layout import plan
-from tests.unit.keeper.test_write_behind import cluster  # noqa: F401
+from tests.unit.keeper.storing_cluster import cluster  # noqa: F401
 
 
 def test_moved_rank_reads_its_shard_from_the_keeper_of_its_old_node(cluster, monkeypatch):  # noqa: F811

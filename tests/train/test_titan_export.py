@@ -8,7 +8,7 @@ import export_workers as workers
 import pytest
 import replicas
 import titan_workers
-from test_titan_stock import INTERLEAVED, TENSOR, batches
+from titan_runs import INTERLEAVED, TENSOR, batches
 
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 

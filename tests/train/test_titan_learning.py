@@ -4,7 +4,7 @@ import learning_workers as workers
 import pytest
 import replicas
 import titan_workers
-from test_titan_stock import TENSOR, only_0_3, train
+from titan_runs import TENSOR, only_0_3, train
 
 STEPS = 60
 MODES = {

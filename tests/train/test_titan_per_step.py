@@ -3,19 +3,10 @@
 import pytest
 import replicas
 import step_workers as workers
+from step_runs import events, train
 from titan_workers import assert_same_weights
 
 PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
-
-
-def events(run, kind, **equal):
-    return [e for e in run.agent.events if e["type"] == kind and all(e.get(key) == equal[key] for key in equal)]
-
-
-def train(run, faults, *arguments, ranks=1):
-    """Starts one replica for each item of `faults`, and returns the exit codes."""
-    started = [run.start(workers.titan, own, *arguments, replica=n, ranks=ranks) for n, own in enumerate(faults)]
-    return run.join([process for processes in started for process in processes])
 
 
 def trained(run):

@@ -4,7 +4,7 @@ import learning_workers as workers
 import pytest
 import replicas
 import titan_workers
-from test_titan_stock import train
+from titan_runs import train
 
 STEPS = 16
 PER_STEP = "--mode=per-step"

@@ -6,28 +6,13 @@ import numpy
 import pytest
 import replicas
 import titan_workers as workers
+from titan_runs import INTERLEAVED, PIPELINE, TENSOR, batches, only_0_3, train
 
 PER_STEP = ("--mode", "per-step")
 DILOCO = ("--sync-steps", "2")
-PIPELINE = ("--parallelism.pipeline_parallel_degree", "2")
-INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
-TENSOR = ("--parallelism.tensor_parallel_degree", "2")
 CHECKPOINTS = ("--checkpoint.enable", "--checkpoint.interval", "3")
 ACCUMULATE = ("--training.global_batch_size", "8", "--training.steps", "4")
 HALFWAY_CHECKPOINT = ("--checkpoint.enable", "--checkpoint.interval", "2")
-only_0_3 = pytest.mark.skipif(workers.V0_4, reason="uses the data loaders or the fields of torchtitan 0.3")
-
-
-def train(run, *arguments, ranks=1, kill_at=None):
-    """Train all replicas to the end. The last one is killed at a step and restarted."""
-    *others, last = range(run.replicas)
-    started = [run.start(workers.titan, None, *arguments, replica=replica, ranks=ranks) for replica in others]
-    if kill_at:
-        victims = run.start(workers.titan, kill_at, *arguments, replica=last, ranks=ranks)
-        assert -9 in run.join(victims), run.log(last)
-    started.append(run.start(workers.titan, None, *arguments, replica=last, ranks=ranks))
-    for processes in reversed(started):
-        assert run.join(processes) == [0] * ranks, run.log(0) + run.log(last)
 
 
 @pytest.fixture(scope="module")
@@ -45,11 +30,6 @@ def plain(tmp_path_factory):
         return run
 
     return reference
-
-
-def batches(run, replica, rank=0, attempt=None):
-    events = [e for e in run.agent.events if e["type"] == "batch" and (e["replica"], e["rank"]) == (replica, rank)]
-    return [event["labels"] for event in events if attempt in (None, event["attempt"])]
 
 
 @pytest.mark.parametrize(

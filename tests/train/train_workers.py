@@ -974,7 +974,7 @@ def peer_progress() -> None:
 def kept_position() -> None:
     """A restart from the keeper continues behind the batches that were trained since the last commit."""
     from slurm_ft.train.titan.kept_state import _TrainerPart
-    from tests.unit.train.test_titan_data import commit, start, take
+    from tests.unit.train.number_loaders import commit, start, take
 
     before = SimpleNamespace(step=5, ntokens_seen=50, committed_step=3, step_offset=0, dataloader=start(0, 1))
     take(before.dataloader, 3)

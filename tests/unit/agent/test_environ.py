@@ -7,27 +7,10 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent.environ import RankContext, rank_environment
+from slurm_ft.agent.environ import rank_environment
 from slurm_ft.launch.slurm.srun_command import step_environment
+from tests.unit.agent.rank_environments import CONTEXT
 
-CONTEXT = RankContext(
-    run="/runs/my run",
-    replica=2,
-    replicas=4,
-    min_replicas=3,
-    attempt=5,
-    rank=9,
-    local_rank=1,
-    ranks=16,
-    ranks_per_host=8,
-    first_host="10.0.0.7",
-    port=23456,
-    socket="@slurm-ft-1",
-    lighthouse="http://127.0.0.1:4711",
-    error_file="/runs/my run/errors/2-5-9.json",
-    scratch="/scratch/me",
-    tracked_as="my_run-1a2b",
-)
 CONTRACT = {
     "RANK": "9",
     "LOCAL_RANK": "1",

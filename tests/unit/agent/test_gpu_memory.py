@@ -12,7 +12,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.node import gpus
 from slurm_ft.util.aio import wait_for
-from tests.unit.node.test_gpus import GIB, put
+from tests.unit.node.fake_sysfs import GIB, put
 from tests.waiting import until
 from tests.world import World
 

@@ -2,17 +2,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from slurm_ft.agent.planner import Planner
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.lease import Claim
-from slurm_ft.run_folder.paths import RunPaths
-
-
-def wandb_run_id(folder: Path) -> str:
-    """Returns the W&B run ID of rank 0 of the run in `folder`."""
-    planner = Planner(RunPaths(folder), RunSpec("r", ReplicaSpec(("true",))), 0, ["a"], 0, "sock", "http://l", "", 0)
-    return planner.plans(1, "a", 1)[0].environment["WANDB_RUN_ID"]
+from tests.unit.agent.rank_environments import wandb_run_id
 
 
 def test_tracker_id_is_stable_across_jobs_and_unique_per_run(tmp_path: Path) -> None:

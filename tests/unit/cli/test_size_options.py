@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.submit.test_script import call
+from tests.unit.submit.command_line import call
 
 
 @pytest.mark.parametrize(

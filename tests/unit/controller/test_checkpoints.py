@@ -29,7 +29,7 @@ from slurm_ft.submitit_plugin.parameters import build_spec
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.runtime import progress
-from tests.unit.train.test_saver import Store
+from tests.unit.train.fake_store import Store
 
 
 @pytest.mark.parametrize(

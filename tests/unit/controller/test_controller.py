@@ -7,41 +7,18 @@ import signal
 import threading
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from slurm_ft import __version__
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.agents import Peer
-from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
-from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.run_folder.event_log import read_expanded
-from slurm_ft.run_folder.paths import RunPaths
-
-
-class FakeServer:
-    """Records the types of the commands sent."""
-
-    endpoint = "tcp://127.0.0.1:1"
-
-    def __init__(self) -> None:
-        self.sent: list[str] = []
-
-    def send(self, peer: bytes, message: dict[str, Any]) -> None:
-        self.sent.append(message["type"])
-
-
-def make_controller(tmp_path: Path, server: FakeServer, cluster: str = "local") -> Controller:
-    paths = RunPaths(tmp_path / "run")
-    paths.create()
-    spec = RunSpec("run", ReplicaSpec(("true",)), cluster=cluster)
-    return Controller(paths, spec, LocalLauncher(), server, "session")  # type: ignore[arg-type]
+from tests.unit.controller.fake_server import FakeServer, make_controller
 
 
 @pytest.mark.parametrize(("cluster", "hurried"), [("local", True), ("slurm", False)])

@@ -8,8 +8,6 @@ import pytest
 
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.controller import steps
-from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Kind
@@ -19,28 +17,7 @@ from slurm_ft.launch.base import Ended
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.observe import explain, report, results, status
 from slurm_ft.observe.ledger import Ledger
-from tests.world import World
-
-
-class Training(World):
-    """One replica of two armed nodes, at step 7."""
-
-    def __init__(self):
-        super().__init__(hosts=2)
-        self.join(0)
-        self.reach(0, 7)
-        self.peers = Peers(SimpleNamespace(send=lambda *_: None))
-        for index in range(2):
-            self.peers.add(b"%d" % index, Peer(0, 1, index, f"node{index}", 0.0, "armed"))
-        self.tracker = JitTracker(
-            self.supervisor, self.peers, SimpleNamespace(sample=lambda *_, last: None), uses_keepers=lambda: False
-        )
-
-    def report(self, index, error=None):
-        """Reports the start of a write or, with `error`, its end."""
-        result = None if error is None else {"step": 7, "bytes": 2_000_000, "seconds": 1.0, "error": error}
-        message = {"attempt": self.replica(0).attempt, "round": 0, "stopping": False, "result": result}
-        self.tracker.on_report(self.peers.get(b"%d" % index), {**message, "state": "" if result else "writing"})
+from tests.unit.controller.armed_training import Training
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.controller.agents import Peer
 from slurm_ft.core.state import Replica, RunState, State
-from tests.unit.controller.test_controller import FakeServer, make_controller
+from tests.unit.controller.fake_server import FakeServer, make_controller
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from slurm_ft.cli import cli
-from tests.unit.docs.test_docs import PAGES, ROOT
+from tests.unit.docs.project_files import PAGES, ROOT
 
 ENDS = {"|", "||", "&&", ";", ">", ">>", "#", "&"}
 

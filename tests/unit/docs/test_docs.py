@@ -1,7 +1,6 @@
 """The documentation is true where a machine can tell: links, commands, options, messages, generated pages."""
 
 import importlib.util
-import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -19,28 +18,8 @@ from slurm_ft.cli import COMMANDS, cli
 from slurm_ft.cli.docs import MOVED_PAGES, page_names
 from slurm_ft.core.events import Kind
 from slurm_ft.train import titan
+from tests.unit.docs.project_files import FILES, PAGES, ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
-SKIPPED = {"runs", "build", "dist", "node_modules"}
-TEXT = {".md", ".py", ".sh", ".cfg", ".toml", ".txt", ".j2", ".json", ".jsonl", ".yml", ".yaml", ""}
-
-
-def files() -> list[Path]:
-    """The project's own text files, without what tools leave behind."""
-    found = []
-    for parent, folders, names in os.walk(ROOT):
-        folders[:] = filter(is_ours, folders)
-        found += [Path(parent, name) for name in filter(is_ours, names) if Path(name).suffix in TEXT]
-    return [path for path in found if path.is_file()]
-
-
-def is_ours(name: str) -> bool:
-    hidden = name.startswith(".") and name not in (".ci", ".github", ".gitignore")
-    return not (hidden or name in SKIPPED or name == "__pycache__" or name.endswith(".egg-info"))
-
-
-FILES = files()
-PAGES = sorted(path for path in FILES if path.suffix == ".md")
 page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 
 

@@ -6,9 +6,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
-
-CLEAN = {"SLURM_FT_SITE": None, "SLURM_FT_RUN": None, "SLURM_JOB_ID": None, "SLURM_GPUS_ON_NODE": None}
-CLEAN["SLURM_CONF"] = "/dev/null"  # so that scontrol looks for no cluster
+from tests.unit.health.environment import CLEAN
 
 
 def test_command_prints_one_line_per_fault(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from slurm_ft.cli import cli
 from slurm_ft.health.heals.report import HealReport, Timing
 from slurm_ft.health.heals.step import HealJobStep
 from slurm_ft.health.heals.timing import Timer, time_heals
-from tests.unit.health.test_check_command import CLEAN
+from tests.unit.health.environment import CLEAN
 
 TWO_RANKS_PER_NODE = """
 import json, signal, sys

@@ -24,13 +24,13 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
-from tests.unit.controller import test_jit_tracker
-from tests.unit.keeper import test_write_behind
-from tests.unit.keeper.test_write_behind import NAMES
+from tests.unit.controller import armed_training
+from tests.unit.keeper import storing_cluster
+from tests.unit.keeper.storing_cluster import NAMES
 from tests.waiting import wait_until
 
-cluster = test_write_behind.cluster
-full = test_write_behind.full
+cluster = storing_cluster.cluster
+full = storing_cluster.full
 
 
 def controller_of(cluster, replica, stop=""):
@@ -173,7 +173,7 @@ def test_oom_kill_without_a_complete_snapshot(cluster, monkeypatch, cause):
 
 def stopped_run(cluster, before_end):
     """Stops a run whose ranks report a checkpoint of step 7, and returns the ledger after its end."""
-    world = test_jit_tracker.Training()
+    world = armed_training.Training()
     world.stop()
     world.take(Kind.SAVE_ENDED, id="s", complete=False, why="no rank responded")
     keepers = SimpleNamespace(are_running=True, copies=1, usable_hosts=lambda state: NAMES)

@@ -20,7 +20,6 @@ import yaml
 from click.testing import CliRunner
 
 from slurm_ft.cli.submit import submit_command
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError, UsageError
 from slurm_ft.launch.base import Ended, StepRequest
 from slurm_ft.launch.kubernetes import pods
@@ -52,10 +51,9 @@ from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
 from tests.kubernetes_api import PODS, KubernetesApi
+from tests.unit.launch.kubernetes_samples import OPTIONS, SPEC
 from tests.waiting import run, until
 
-OPTIONS = PodOptions("rocm/pytorch", (("runs", "/runs"),), gpus=8, memory="512Gi")
-SPEC = RunSpec("llama", ReplicaSpec(("python", "train.py")), replicas=3, cluster="kubernetes")
 RELEASES = ("1.31", "1.34", "1.37")
 
 

@@ -15,7 +15,7 @@ import pytest
 from slurm_ft.launch.kubernetes import package
 from slurm_ft.launch.kubernetes.job import prepare
 from slurm_ft.launch.kubernetes.manifests import PACKAGE_DIR, container
-from tests.unit.launch.test_kubernetes import OPTIONS, SPEC
+from tests.unit.launch.kubernetes_samples import OPTIONS, SPEC
 
 MAIN = "from slurm_ft.cli import main; main()"
 EVERY_HELP = """

@@ -6,7 +6,7 @@ from slurm_ft.mesh.calls.call import Call, to_single_value, to_value_mesh
 from slurm_ft.mesh.calls.router import PICKLED_NONE
 from slurm_ft.mesh.calls.state import ProcessState
 from slurm_ft.mesh.errors import MeshError, MeshFailure
-from tests.unit.mesh.test_router import World
+from tests.unit.mesh.fake_workers import World
 
 
 def is_unhandled(story, expects_training=True, has_handlers=False):

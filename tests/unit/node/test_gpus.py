@@ -8,13 +8,7 @@ import pytest
 
 from slurm_ft.node import gpus
 from slurm_ft.node.gpus import Gpu, Holder
-
-GIB = 1 << 30
-
-
-def put(path: Path, text: object) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f"{text}\n", encoding="utf-8")
+from tests.unit.node.fake_sysfs import GIB, put
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from slurm_ft.launch.base import JobAllocation
 from slurm_ft.node_records import marks, store, writer
 from slurm_ft.node_records.record import DAY, parse
 from tests.histories import T0, History, write_run
+from tests.unit.node_records.histories import ECC
 from tests.unit.node_records.samples import YESTERDAY, plant, record
-from tests.unit.node_records.test_tally import ECC
 from tests.waiting import TIMEOUT, wait_until
 
 SESSION = "ab" * 8

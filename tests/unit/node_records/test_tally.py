@@ -5,17 +5,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.node_records.record import DAY, parse
 from slurm_ft.node_records.tally import Tally
-from tests.histories import T0, TRACEBACK, History, failed_run, healed_run
-
-BUG = {"what": "rank 0 exited with code 1", "code": 1, "signal": None, "traceback": TRACEBACK}
-ECC = BUG | {"traceback": "RuntimeError: CUDA error: uncorrectable ECC error encountered"}
-
-
-def training(replicas=3):
-    history = History(replicas)
-    for replica in range(replicas):
-        history.launch(0.1, replica).ranks(1, replica).progressed(5, replica)
-    return history
+from tests.histories import T0, History, failed_run, healed_run
+from tests.unit.node_records.histories import BUG, ECC, training
 
 
 def records(events, now=0.0):

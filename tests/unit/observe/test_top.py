@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import subprocess
 import sys
-import time
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from textual.pilot import Pilot
 from textual.theme import BUILTIN_THEMES
 
 from slurm_ft.cli import top as command
@@ -21,46 +17,10 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.render.top import Top, plain, sparkline, stats_line
 from slurm_ft.observe.render.top_data import Trend, Watch, rate
 from slurm_ft.observe.stacks import last_stacks
-from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView
 from slurm_ft.slurm.states import parse_state
 from tests.histories import T0, History, failed_run, healed_run, write_run
-
-Scenario = Callable[["Screen"], Awaitable[None]]
-
-
-class Screen:
-    """Reads the screen and presses keys."""
-
-    def __init__(self, app: Top, pilot: Pilot[None]) -> None:
-        self.app = app
-        self._pilot = pilot
-
-    @property
-    def text(self) -> str:
-        return "\n".join(strip.text.rstrip() for strip in self.app.screen._compositor.render_strips())
-
-    async def shows(self, *expected: str) -> str:
-        """Waits until the screen contains all the given strings, and returns its text."""
-        deadline = time.monotonic() + 10
-        while not all(string in self.text for string in expected):
-            assert time.monotonic() < deadline, f"{expected} are not on the screen:\n{self.text}"
-            await self._pilot.pause(0.01)
-        return self.text
-
-    async def press(self, *keys: str) -> None:
-        await self._pilot.press(*keys)
-
-
-def watch(paths: RunPaths, scenario: Scenario, at: float = 30.0) -> None:
-    """Runs `scenario` against the app, with the clock at `at` seconds after the start of the run."""
-
-    async def live() -> None:
-        app = Top(Watch(paths, now=lambda: T0 + at))
-        async with app.run_test(size=(80, 24)) as pilot:
-            await scenario(Screen(app, pilot))
-
-    asyncio.run(live())
+from tests.unit.observe.top_screen import Screen, watch
 
 
 def test_an_update_that_arrives_after_quitting_is_ignored(tmp_path: Path) -> None:

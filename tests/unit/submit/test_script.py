@@ -9,24 +9,18 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from slurm_ft import __version__, env
-from slurm_ft.cli import cli, templates
+from slurm_ft.cli import templates
 from slurm_ft.errors import TryAgain, UsageError
-from slurm_ft.settings.config import KEYS
 from slurm_ft.submit.script_submission import _submittable_path, missing_options, required_options
 from slurm_ft.submit.scripts import script
 from slurm_ft.submit.scripts.job_script import fetch_job_script
+from tests.unit.submit.command_line import call
 
 ROOT = Path(__file__).resolve().parents[3]
 GOLDEN = ROOT / "tests" / "golden"
-CLEAN = {name: None for key in KEYS for name in key.variables} | {"SLURM_JOB_ID": None, env.LINES: None}
-
-
-def call(*arguments: str, **variables: str) -> Result:
-    environment = CLEAN | {"PATH": "/nowhere", "HOME": "/nowhere", "SLURM_FT_SITE": ""} | variables
-    return CliRunner().invoke(cli, arguments, env=environment, prog_name="slurm-ft")
 
 
 @pytest.fixture

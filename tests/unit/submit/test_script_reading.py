@@ -11,7 +11,7 @@ import pytest
 from click.testing import Result
 
 from slurm_ft.submit.scripts import sbatch_lines, script
-from tests.unit.submit.test_script import call
+from tests.unit.submit.command_line import call
 
 RUN = "exec slurm-ft run -- python train.py\n"
 

@@ -42,7 +42,7 @@ from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
 from slurm_ft.util.files import write_json
 from slurm_ft.util.text_files import read_text_file
 from tests.histories import failed_run, write_run
-from tests.unit.submit.test_script import call
+from tests.unit.submit.command_line import call
 
 STEP = "StepId=12.3 UserId=0 StartTime=2026-01-01T00:00:00 TimeLimit=UNLIMITED State=RUNNING Partition=all NodeList=node2 Nodes=1 CPUs=4 Tasks=1 Name=sft-r0-s1 Network=(null)\n"  # noqa: E501
 OWN = (("batch", "node1"), ("extern", "node[1-2]"))

@@ -19,16 +19,12 @@ from slurm_ft.observe.status import from_ledger
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
-from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit import takeover
 from slurm_ft.submit.scripts import script
 from slurm_ft.submit.time_limit import failover_alarm, seconds_until_warning, warning_seconds
 from slurm_ft.util.files import write_json
-
-
-def view(left: int | NoTime) -> JobView:
-    return JobView("12", parse_state("RUNNING"), "None", 1, "node1", 600, left, 0, False, None)
+from tests.unit.submit.job_views import view
 
 
 @pytest.mark.parametrize(

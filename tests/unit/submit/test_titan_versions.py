@@ -8,7 +8,7 @@ import pytest
 from slurm_ft import Cluster, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.submit import titan_check
-from tests.unit.submit.test_script import call
+from tests.unit.submit.command_line import call
 
 CONFLICT = "torchtitan needs another torch"
 RUN = "exec slurm-ft run -- titan"

@@ -20,8 +20,8 @@ from slurm_ft.submit.batch_step import job_warnings
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.scripts import script, shell
 from tests.histories import History, write_run
-from tests.unit.submit.test_script import call
-from tests.unit.submit.test_takeover import view
+from tests.unit.submit.command_line import call
+from tests.unit.submit.job_views import view
 
 
 @pytest.fixture

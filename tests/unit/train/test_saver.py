@@ -20,22 +20,7 @@ from slurm_ft.train.replicas.lighthouse import LighthouseStatus
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
-
-
-class Store:
-    """A replica's store, as its ranks see it."""
-
-    def __init__(self) -> None:
-        self.values: dict[str, str] = {}
-
-    def set(self, key: str, value: str) -> None:
-        self.values[key] = value
-
-    def check(self, keys: list[str]) -> bool:
-        return all(key in self.values for key in keys)
-
-    def get(self, key: str) -> bytes:
-        return self.values[key].encode()
+from tests.unit.train.fake_store import Store
 
 
 class Wire:

@@ -9,7 +9,7 @@ import pytest
 
 from slurm_ft.train.titan.backlog import MAX_LAG_STEPS, Outlook
 from slurm_ft.train.titan.data import ReplicaLoader
-from tests.unit.train.test_titan_data import Numbers, commit, start, take
+from tests.unit.train.number_loaders import Numbers, commit, start, take
 
 ENDLESS = 10**9
 

@@ -3,7 +3,7 @@
 import pytest
 
 from slurm_ft.train.world.wandb_runs import _assigned_id, claim
-from tests.unit.agent.test_planner import wandb_run_id
+from tests.unit.agent.rank_environments import wandb_run_id
 
 
 @pytest.fixture

@@ -211,6 +211,7 @@ class Allocation:
             self._close(EXIT_TRY_AGAIN, why)
 
     def _why_job_ends(self) -> str:
+        """Asks Slurm about the job. Returns why it is ending or gone, or ''."""
         if self._is_local:
             return ""
         environ = self.environ or os.environ
@@ -307,7 +308,8 @@ class Allocation:
             name = self.name
         shared = self._shared_spares(spares)
         own = spares - shared
-        layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - own) // replicas), own)
+        hosts_per_replica = max(1, (len(self.hosts) - own) // replicas)
+        layout = assign(self.hosts, replicas, hosts_per_replica, own)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
         if restart == "replica":
@@ -344,7 +346,10 @@ class Allocation:
 
     @contextlib.contextmanager
     def _reserving(self, mesh_state: MeshState, count: int) -> Iterator[None]:
-        """Reserves shared spares, unless the block raises. An earlier failure must not keep a mesh from starting."""
+        """Reserves up to `count` shared spares, and gives them back if the block raises.
+
+        A shortage only causes a warning, because an earlier failure must not keep a mesh from starting.
+        """
 
         async def reserve() -> None:
             mesh_state.shared_spares = self._pool.free
@@ -378,6 +383,7 @@ class Allocation:
         return self._add_mesh(runtime, started)
 
     def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
+        """Records a started mesh and returns its handle. Forgets the stopped meshes that have nothing to report."""
         if self.environ and not self.runs:  # the job of a Cluster has its holders already
             runtime.tether.guard_script(self.job_hosts or self.hosts, self.environ, runtime.mesh_state.paths.root)
         needed = [each for each in self._meshes if not each.stopped or each.has_unnoticed_failure]
@@ -387,6 +393,7 @@ class Allocation:
     def _new_actor_runtime(
         self, mesh_state: MeshState, mesh_id: str, config: dict[str, Any], owner: object, fault_hook: Handler
     ) -> ActorRuntime:
+        """Applies the settings to a default mesh, creates its run folder, and returns its runtime."""
         settings = valid_settings()
         replica = ReplicaSpec((), environment=config["environment"])
         spec = with_settings(mesh_state.run_spec(replica, self.kind), settings, os.environ)
@@ -427,7 +434,10 @@ class Allocation:
         return run
 
     def _training_directory(self, name: str, folder: str | Path | None) -> Path:
-        """Only a program that is called again gets the same folder twice. Any other may train something else."""
+        """Returns the default run folder of a training mesh. Raises UsageError if another mesh has had that folder.
+
+        Only a program that is called again gets the same folder twice. Any other program may train something else.
+        """
         environ = self.environ or os.environ
         runs = folder or self.runs or environ.get(env.RUNS) or "runs"
         stem = f"{run_name(name)}-{self.job_id}" if self.job_id else run_name(name)
@@ -442,6 +452,7 @@ class Allocation:
         return paths.root
 
     def _default_directory(self, mesh_id: str) -> Path:
+        """Returns the run folder of a default mesh. For a local mesh without `runs`, creates a temporary directory."""
         if self._is_local:
             return Path(self.runs, f"mesh-{mesh_id}") if self.runs else Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
         job_environ = self.environ or os.environ

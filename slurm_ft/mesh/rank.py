@@ -56,9 +56,9 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     current = context()
     if threading.current_thread() is not threading.main_thread():
         raise UsageError("as_rank() is only possible in a sync function", "use `def` instead of `async def`")
-    members = _members(current)
+    members = _require_whole_replica(current)
     if link().config.get("is_rank"):
-        block = _watched(lighthouse)
+        block = _watched_training(lighthouse)
     else:
         from slurm_ft.mesh.actors.agentless_rank import imitated_rank  # it needs ZeroMQ, which a container may lack
 
@@ -68,7 +68,11 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _watched(lighthouse: str) -> Iterator[None]:
+def _watched_training(lighthouse: str) -> Iterator[None]:
+    """Implements `as_rank` in a training mesh: tells the client and the agent when the block begins and ends.
+
+    An exception in the block ends the process. A normal end shuts down the torchft Managers.
+    """
     global _has_finished
     if lighthouse:
         raise UsageError("a training mesh has its own Lighthouse", "call as_rank() without a URL")
@@ -90,7 +94,10 @@ def _watched(lighthouse: str) -> Iterator[None]:
 
 
 def _await_own_checkpoint() -> None:
-    """The next call may continue from it, and all ranks must find the same one."""
+    """Waits until the checkpoint that this rank has last written is listed.
+
+    The next call may continue from it, and all ranks must find the same checkpoint.
+    """
     saver = local_saver()
     if saver is not None and saver.written_step is not None:
         await_listing(saver.written_step)
@@ -103,7 +110,8 @@ def _tell_agent(state: str) -> None:
         agent.flush()
 
 
-def _members(current: Context) -> range:
+def _require_whole_replica(current: Context) -> range:
+    """Returns the indices of this replica's processes. Raises UsageError unless the call includes them all."""
     sizes = link().config["sizes"]
     size = sizes[1] * link().config["per_host"]
     first = current.rank["replica"] * size

@@ -18,7 +18,8 @@ from slurm_ft.node.rank_command import RELAY_SUFFIX
 from slurm_ft.train.runtime import progress
 
 
-def _configuration() -> dict[str, Any]:
+def _fetch_configuration() -> dict[str, Any]:
+    """Returns the mesh's configuration from the relay, with this rank's position. Exits if the relay hangs up."""
     socket = os.environ[env.SOCKET] + RELAY_SUFFIX
     with contextlib.closing(WorkerConnection(socket)) as relay:
         relay.send({"k": "configure"})
@@ -39,14 +40,17 @@ def _configuration() -> dict[str, Any]:
 
 
 def _check_python(version: list[int]) -> None:
-    """cloudpickle sends bytecode, which another version of Python would crash on."""
+    """Raises UsageError unless this Python has cloudpickle and the client's version.
+
+    cloudpickle sends bytecode, which another version of Python would crash on.
+    """
     if list(sys.version_info[:2]) != version or importlib.util.find_spec("cloudpickle") is None:
         needed = ".".join(map(str, version))
         raise UsageError(f"the mesh's image needs cloudpickle, and Python {needed} like the program")
 
 
 def main() -> None:
-    config = _configuration()
+    config = _fetch_configuration()
     _check_python(config["python"])
     from slurm_ft.mesh.rank import TrainingFailed
     from slurm_ft.mesh.worker import Worker

@@ -3,6 +3,9 @@
 The main thread reads the data connection and runs sync calls one at a time. A second thread runs async calls on an
 asyncio loop and reads the control connection, so cancellations and rendezvous results arrive while the main thread is
 busy. A sync call is canceled by a signal whose handler raises in the main thread, like Ctrl-C.
+
+Both connections lead to the node's host process, or in a training mesh to its relay. In a message's header, "k" is its
+kind, "i" the number of its call, "a" the number of its actor, and "m" the name of the actor's method.
 """
 
 from __future__ import annotations
@@ -84,10 +87,13 @@ class Worker:
                     self._handle(*message)
         finally:
             self._data.close()  # notifies the host process even if a user thread keeps this process alive
-        self._release_actors()
+        self._destroy_actors()
 
-    def _release_actors(self) -> None:
-        """Lets the actors' files be flushed. At its exit, Python finalizes nothing that a daemon thread refers to."""
+    def _destroy_actors(self) -> None:
+        """Deletes the actors and cancels their tasks, so that their files are flushed.
+
+        At its exit, Python finalizes nothing that a daemon thread refers to.
+        """
         # In a reference cycle, the collector would close a file's descriptor before it flushes the buffer.
         files = [each for each in gc.get_objects() if issubclass(type(each), io.IOBase)]
         self._actors.clear()
@@ -155,6 +161,7 @@ class Worker:
     # The main thread.
 
     def _handle(self, header: Header, payload: bytes) -> None:
+        """Executes a message of the data connection: a sync call, or the creation or deletion of an actor."""
         call: int = header["i"]
         if header["k"] == "drop":
             self._dropped.add(header["a"])
@@ -167,7 +174,7 @@ class Worker:
                 if call in self._cancelled:
                     raise _Cancelled
                 set_context(self._context(header))
-                task = (self._spawn if header["k"] == "spawn" else self._call)(header, payload)
+                result = self._spawn(header, payload) if header["k"] == "spawn" else self._call(header, payload)
             finally:
                 self._running = None  # interrupting a partly sent response would corrupt the stream
         except _Cancelled:
@@ -177,10 +184,10 @@ class Worker:
         except BaseException as error:
             self._send_error(header, error)
         else:
-            if inspect.iscoroutine(task):
-                self._loop.call_soon_threadsafe(self._start_task, contextvars.copy_context(), header, task)
+            if inspect.iscoroutine(result):
+                self._loop.call_soon_threadsafe(self._start_task, contextvars.copy_context(), header, result)
             else:
-                self._send_result(header, task)
+                self._send_result(header, result)
 
     def _context(self, header: Header) -> Context:
         labels, sizes, strides, offset = header["region"]
@@ -197,6 +204,7 @@ class Worker:
         )
 
     def _spawn(self, header: Header, payload: bytes) -> Any:
+        """Creates an actor. If its constructor raises, keeps the error for later calls, or exits if it is "vital"."""
         try:
             cls, args, kwargs = pickle.loads(payload)
             if self._config.get("is_rank"):
@@ -230,6 +238,7 @@ class Worker:
         return self._invoke(header, getattr(actor, header["m"]), args, kwargs)
 
     def _invoke(self, header: Header, function: Any, args: Any, kwargs: Any) -> Any:
+        """Calls the user's function. For a sync call, exposes the arguments by which `keep` recognizes a training."""
         if threading.get_ident() != self._main_thread:  # an async call cannot train
             return function(*args, **kwargs)
         actor = self._actor_inputs.get(header["a"]) if "a" in header else None
@@ -238,13 +247,13 @@ class Worker:
 
     def _start_task(self, context: contextvars.Context, header: Header, coroutine: Any) -> None:
         call: int = header["i"]
-        task = self._loop.create_task(self._await(header, coroutine), name=header.get("a"), context=context)
+        task = self._loop.create_task(self._await_and_respond(header, coroutine), name=header.get("a"), context=context)
         self._tasks[call] = task
         task.add_done_callback(lambda _: self._tasks.pop(call, None))
         if call in self._cancelled:
             task.cancel()
 
-    async def _await(self, header: Header, coroutine: Any) -> None:
+    async def _await_and_respond(self, header: Header, coroutine: Any) -> None:
         try:
             self._send_result(header, await coroutine)
         except asyncio.CancelledError as error:
@@ -254,7 +263,9 @@ class Worker:
         except (SystemExit, KeyboardInterrupt) as error:
             # Left to asyncio, this would end only the event loop thread and not the process.
             code = error.code if isinstance(error, SystemExit) else 1
-            os._exit(code if isinstance(code, int) else 0 if code is None else 1)
+            if code is None:  # a plain `sys.exit()`
+                code = 0
+            os._exit(code if isinstance(code, int) else 1)
         except BaseException as error:
             self._send_error(header, error)
 

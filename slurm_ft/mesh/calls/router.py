@@ -2,6 +2,8 @@
 
 A call to a process that is starting or restarting is queued until the process is up or the call times out. The wait is
 always bounded, because each restart has a timeout and the restart budget limits their number.
+
+In a message's header, "k" is its kind, "i" the number of its call, and "a" the number of its actor.
 """
 
 from __future__ import annotations
@@ -72,8 +74,11 @@ class CallRouter:
         wait: bool,
         hook_run: HookRun | None = None,
     ) -> None:
-        """Sends a call to the processes that are up. Queues it for starting ones and, if `wait`, restarting ones."""
-        if not self._register(call):
+        """Sends a call to the processes that are up.
+
+        Queues it for the processes that are starting and, with `wait`, for the processes that are restarting.
+        """
+        if not self._register_or_fail(call):
             return
         number = header.get("a")
         if number is not None and number not in self._actors:
@@ -102,7 +107,7 @@ class CallRouter:
         self._actors[record.number] = record
         if restorable:
             self.gate.actors[record.number] = restorable
-        if not self._register(record.spawn_call):
+        if not self._register_or_fail(record.spawn_call):
             return
         states = {index: self._state.processes[index].state for index in record.spawn_call.indices}
         up = [index for index, state in states.items() if state is ProcessState.UP]
@@ -120,15 +125,18 @@ class CallRouter:
         if record is not None and not self._state.stopping:
             self._state.send(record.spawn_call.indices, {"k": "drop", "i": 0, "a": number}, [b""])
             for process in [self._state.processes[index] for index in record.spawn_call.indices]:
-                if process.state is not ProcessState.UP:  # the actor will never be created in this process
-                    waiting = process.queue
-                    process.queue = []
-                    for item in [(record.spawn_call, record.header, b""), *waiting]:
-                        call, header, _ = item
-                        if header.get("a") != number:
-                            process.queue.append(item)
-                        elif call is not None:
-                            call.add_response(process.index, _actor_stopped_response(header))
+                if process.state is not ProcessState.UP:
+                    self._fail_queued_calls(process, record)
+
+    def _fail_queued_calls(self, process: MeshProcess, record: ActorRecord) -> None:
+        """Fails the spawn and the queued calls of an actor that will never be created in this process."""
+        waiting = process.queue
+        process.queue = []
+        for call, header, payload in [(record.spawn_call, record.header, b""), *waiting]:
+            if header.get("a") != record.number:
+                process.queue.append((call, header, payload))
+            elif call is not None:
+                call.add_response(process.index, _actor_stopped_response(header))
 
     def cancel(self, call: Call) -> None:
         """Forwards the cancellation of a call's future to the workers."""
@@ -144,7 +152,7 @@ class CallRouter:
 
     def wait_up(self, call: Call) -> None:
         """Completes `call` when all its processes are up or have failed permanently."""
-        if not self._register(call):
+        if not self._register_or_fail(call):
             return
         for index in call.indices:
             state = self._state.processes[index].state
@@ -198,6 +206,7 @@ class CallRouter:
         self.gate.on_lost(process)
 
     def on_result(self, slot: MeshSlot, header: Header, payload: bytes) -> None:
+        """Handles a worker's response to a call, or its request to join a rendezvous."""
         index = slot.number * self._state.per_host + header["local"]
         if header["k"] == "meet":
             self._join_rendezvous(index, header)
@@ -235,8 +244,11 @@ class CallRouter:
 
     # Helpers.
 
-    def _register(self, call: Call) -> bool:
-        """Tracks a call until it completes. Returns False if it was already canceled or the mesh is stopping."""
+    def _register_or_fail(self, call: Call) -> bool:
+        """Tracks a call until it completes, or fails it if the mesh is stopping.
+
+        Returns False if the call has failed or was already canceled.
+        """
         if self._state.stopping:
             self._fail_stopped(call)
             return False
@@ -246,7 +258,10 @@ class CallRouter:
         return not call.done
 
     def _send_request(self, request: CallRequest) -> None:
-        """While the gate has held it, its actor may have been stopped, or some of its processes given up."""
+        """Sends a call that the gate has released.
+
+        Meanwhile, its actor may have been stopped, or some of its processes given up.
+        """
         call, indices, header, payload, wait, _ = request
         indices = [index for index in indices if call is None or index in call.waiting]
         if "a" not in header or header["a"] in self._actors:
@@ -258,19 +273,22 @@ class CallRouter:
     def _distribute(
         self, call: Call | None, indices: Iterable[int], header: Header, payload: bytes, wait: bool
     ) -> None:
+        """Sends, queues or gives up a call for each process, by its state. Without `call`, no response is awaited."""
         indices = list(indices)
         for index in indices:
             process = self._state.processes[index]
+            waits_for_restart = process.state is ProcessState.RECOVERING and wait
             if process.state is ProcessState.UP:
                 if call is not None:
                     process.sent[call.number] = call
-            elif process.state is ProcessState.STARTING or (process.state is ProcessState.RECOVERING and wait):
+            elif process.state is ProcessState.STARTING or waits_for_restart:
                 process.queue.append((call, header, payload))
             elif call is not None:
                 self._give_up_call(call, index)
         self._state.send(indices, header, [payload])
 
     def _give_up_call(self, call: Call, index: int) -> None:
+        """Fails a call at one process with that process's failure, or skips a process that the mesh has removed."""
         process = self._state.processes[index]
         if process.failure is not None:
             self._fail_rendezvous(call, index, process.failure)
@@ -291,6 +309,7 @@ class CallRouter:
             call.fail(index, CallTimeout(call.description, call.point(index), seconds))
 
     def _cancel_remote(self, call: Call, indices: list[int]) -> None:
+        """Removes a call from these processes' queues, and cancels it in the workers that have been sent it."""
         sent = []
         for index in indices:
             process = self._state.processes[index]
@@ -307,9 +326,8 @@ class CallRouter:
         call = self._calls.get(header["i"])
         key = header["key"]
         members = set(header["of"])
-        lost = (
-            next((call.lost[member] for member in members if member in call.lost), None) if call is not None else None
-        )
+        failures = call.lost if call is not None else {}
+        lost = next((failures[member] for member in members if member in failures), None)
         if call is None or lost is not None:
             error = lost.report() if lost is not None else "the call has already completed or was canceled"
             self._state.send([index], {"k": "met", "key": key, "error": error})

@@ -71,7 +71,7 @@ _running: set[Runtime] = set()
 
 
 class Runtime(abc.ABC):
-    """What a mesh shares with all its slices. Other threads may read `mesh_state`."""
+    """The state and the router that a mesh shares with all its slices. Other threads may read `mesh_state`."""
 
     tether: Tether
 
@@ -121,7 +121,10 @@ class Runtime(abc.ABC):
         return has_failed and bool(self._unhandled_failure())
 
     def check_training(self) -> None:
-        """The part of `check_end` that also applies where the program does not close the mesh itself."""
+        """Raises UsageError if the mesh has ended with an unfinished training, and its program does not know.
+
+        Unlike the rest of `check_end`, this also applies where the program does not close the mesh itself.
+        """
         if self.has_unnoticed_failure:
             self.check()
 
@@ -132,7 +135,7 @@ class Runtime(abc.ABC):
             self.router.interruptions.clear()
 
     def check_end(self) -> None:
-        """Keeps a program from taking a failed or interrupted run for a finished one."""
+        """Raises UsageError once after a failed or interrupted run, which the program might take for finished."""
         if self._has_unreported_end:
             self.check()
 
@@ -158,6 +161,7 @@ class Runtime(abc.ABC):
             )
 
     def _stop_at_exit(self, is_needed: bool) -> None:
+        """Adds the mesh to the exit handler's set, or removes it. A mesh with an unnoticed failure stays in the set."""
         if is_needed or self.has_unnoticed_failure:
             _running.add(self)
         else:
@@ -188,17 +192,18 @@ def _stop_all() -> None:
         try:
             runtime.close(*outcome)
             if not is_interactive:
-                _check_at_exit(runtime)
+                _override_exit_code_if_failed(runtime)
         except UsageError:
             pass
         except Exception:  # threads may be gone at exit; still stop the other meshes
             log.exception("failed to stop a mesh at exit")
 
 
-def _check_at_exit(runtime: Runtime) -> None:
-    """Python ignores the exceptions of exit handlers, and `os._exit` would skip the others and lose buffered files.
+def _override_exit_code_if_failed(runtime: Runtime) -> None:
+    """Shows a failure that the program has not noticed, and makes the process exit with the run's code.
 
-    So the C library replaces the exit code, once Python has shut down.
+    Python ignores the exceptions of exit handlers, and `os._exit` would skip the other handlers and lose buffered
+    files. So the C library replaces the exit code, once Python has shut down.
     """
     try:
         runtime.check_training()

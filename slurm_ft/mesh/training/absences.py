@@ -27,7 +27,7 @@ class Absences:
         self._errors[index] = error, self._blocks(index, error["i"])
 
     def pop(self) -> tuple[int, Header] | None:
-        """Returns a process for which another waits, and its error."""
+        """Returns a process for which another waits, and its error. If there is one, forgets all errors."""
         open_blocks = {self._entries[peer] for peer in self._inside}
         for index, (error, blocks) in self._errors.items():
             if any(call == error["i"] and count > blocks for call, count in open_blocks):
@@ -36,5 +36,6 @@ class Absences:
         return None
 
     def _blocks(self, index: int, call: int) -> int:
+        """Returns how many `as_rank` blocks a process has entered during a call."""
         last_call, count = self._entries.get(index, (call, 0))
         return count if last_call == call else 0

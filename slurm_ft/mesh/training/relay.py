@@ -55,7 +55,7 @@ class Relay:
         self._results = ResultBatch(self._client.send)
 
     async def run(self, listener: socket.socket) -> None:
-        threading.Thread(target=self._stop_without_client, name="slurm-ft-client", daemon=True).start()
+        threading.Thread(target=self._stop_run_when_client_is_gone, name="slurm-ft-client", daemon=True).start()
         await asyncio.get_running_loop().create_unix_server(
             lambda: FramedConnection(self._from_worker, self._on_disconnect), sock=listener, backlog=socket.SOMAXCONN
         )
@@ -63,7 +63,7 @@ class Relay:
             await asyncio.sleep(HEARTBEAT)
             self._client.beat()
 
-    def _stop_without_client(self) -> None:
+    def _stop_run_when_client_is_gone(self) -> None:
         holder.hold(Client(*self._config["client"]), os.environ.get("SLURM_JOB_ID", ""))
         # Not with a file: the run folder may be full, or have been deleted along with the program.
         self._ask_agent({"type": "mesh_stop", "why": CLIENT_IS_GONE, "code": EXIT_TRY_AGAIN})
@@ -78,6 +78,10 @@ class Relay:
             self._results.add({**header, "local": connection.owner}, payload)
 
     def _on_hello(self, connection: FramedConnection, header: Header) -> None:
+        """Registers a worker's "data" or "control" connection, and announces the node once all workers have both.
+
+        The first connection of a new attempt discards the connections of the previous attempt.
+        """
         attempt = header["incarnation"] + 1
         if attempt < self._attempt:
             return
@@ -100,6 +104,7 @@ class Relay:
             self._client.send({"k": "gone", "attempt": self._attempt, "local": connection.owner})
 
     def _from_client(self, raw: bytes, header: Header, parts: list[bytes]) -> None:
+        """Forwards a message to the workers that it names, or to the agent if it asks for a stop or a restart."""
         # A call for an earlier attempt has failed in the client, which may have repeated it.
         if not self._client.accepts(header) or header["attempt"] != self._attempt:
             return

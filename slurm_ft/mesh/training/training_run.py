@@ -38,7 +38,10 @@ POLL_INTERVAL = 0.05
 
 
 class TrainingRun:
-    """`environ` is that of the job. `exit_code` and `ended` are set once the run is over, or lacks nodes to start."""
+    """A mesh's run: its folder, its spec and its head.
+
+    `environ` is the job's environment. `exit_code` and `ended` are set once the run is over, or lacks nodes to start.
+    """
 
     def __init__(self, paths: RunPaths, spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> None:
         settings = config.load()
@@ -59,7 +62,10 @@ class TrainingRun:
         self.files = paths.mesh_files(self._environ)
 
     def prepare(self) -> None:
-        """Creates the folders. Raises RunFolderError, or TryAgain if the job has lost too many nodes."""
+        """Creates the folders, and stops a mesh that this program's predecessor in the job has left running there.
+
+        Raises RunFolderError, or TryAgain if the job has lost too many nodes.
+        """
         open_run(self.paths, self.spec)
         if self._uses_slurm:
             self._leave_out_lost_nodes()
@@ -72,6 +78,7 @@ class TrainingRun:
         make_keys(self.files)
 
     def _leave_out_lost_nodes(self) -> None:
+        """Removes the job's lost nodes from `hosts`, at the cost of a spare each. Raises TryAgain if too few remain."""
         lost = OwnJob(self._environ).lost(self.hosts)
         if len(lost) > self.spec.spares:
             raise TryAgain(f"the job has lost {', '.join(lost)}, and no spare node is left", "continue in a new job")
@@ -117,6 +124,7 @@ class TrainingRun:
         return head_argv(host, 0, job, with_job_variables(argv, self._environ)), environ
 
     def end(self, code: int) -> None:
+        """Records that the run is over, and wakes the threads that wait for that."""
         self.exit_code = code
         self.ended.set()
 

@@ -55,7 +55,9 @@ CLOSED_EARLY = "the program has closed the mesh before its work was done"
 
 
 class TrainingRuntime(Runtime):
-    """`why_job_ends` blocks, and returns '' unless the mesh's job is ending.
+    """Starts a mesh's run, passes its events to a `ReplicaTracker`, and stops the run with the mesh.
+
+    `why_job_ends` blocks, and returns '' unless the mesh's job is ending.
 
     Attributes:
         run: The mesh's run.
@@ -83,7 +85,7 @@ class TrainingRuntime(Runtime):
             self.handlers.append(hook)
 
     def start(self, address: str, started: Call, config: Mapping[str, Any], writes_job_log: bool) -> None:
-        """Returns once the run's controller is up. Raises SlurmFTError."""
+        """Starts the run, and returns once its controller is up. Raises SlurmFTError."""
 
         async def listen() -> None:
             self._tracker = ReplicaTracker(self.mesh_state, self.router, self.run.files, address, self._news.set)
@@ -102,7 +104,7 @@ class TrainingRuntime(Runtime):
                 self._resources.enter_context(stream_to_job_log(self.run.paths))
             offset = self.run.start(self.tether.client, config)
         except BaseException as error:
-            self._release(getattr(error, "exit_code", EXIT_FAILED))
+            self._tear_down(getattr(error, "exit_code", EXIT_FAILED))
             raise
         self._files = IOThread("slurm-ft-mesh-files")
         self.loop.schedule(self._tasks.spawn, self._follow(Follower(self.run.paths.events, offset)))
@@ -119,11 +121,13 @@ class TrainingRuntime(Runtime):
 
     def restart(self, region: Region, call: Call) -> None:
         mesh = self.mesh_state
-        for replica in () if mesh.stopping else {mesh.rank_of(mesh.processes[index])[0] for index in region}:
-            self._tracker.restart(replica)
+        if not mesh.stopping:
+            for replica in {mesh.rank_of(mesh.processes[index])[0] for index in region}:
+                self._tracker.restart(replica)
         self.router.wait_up(call)
 
     async def _notify(self, failure: MeshFailure) -> None:
+        """Logs a failure and calls the user's handlers, which cannot choose the recovery."""
         if not self.run.spec.roles:  # a Monarch job names the slot instead
             log.warning("%s", failure.report())
         for handler in reversed(self.handlers):
@@ -134,6 +138,7 @@ class TrainingRuntime(Runtime):
     # Following the run.
 
     async def _follow(self, events: Follower) -> None:
+        """Follows the run to its end. Then records the outcome, fails the open calls and tears the mesh down."""
         outcome = EXIT_FAILED, "of an internal slurm-ft error"
         try:
             outcome = await self._await_end(events)
@@ -146,10 +151,11 @@ class TrainingRuntime(Runtime):
             self.stopped = True
             self.mesh_state.stopping = True
             self.router.fail_all()
-            await self._files.do(partial(self._release, code))
+            await self._files.do(partial(self._tear_down, code))
             self._files.close()
 
-    def _release(self, code: int) -> None:
+    def _tear_down(self, code: int) -> None:
+        """Closes the mesh's connections, deletes its own files in the run folder, and gives back its shared spares."""
         try:
             self._resources.close()
         finally:
@@ -158,20 +164,24 @@ class TrainingRuntime(Runtime):
             self.run.end(code)
 
     async def _await_end(self, events: Follower) -> tuple[int, str]:
-        """Returns the exit code and its reason, once the head has released the run folder or is gone."""
+        """Applies the run's events until the head has released the run folder or is gone.
+
+        Returns the exit code and its reason.
+        """
         watch = lease.LeaseWatch()
         interval = MIN_POLL_INTERVAL
         queried_at = 0.0
         while True:
             claim = await self._files.do(partial(lease.newest_if_readable, self.run.paths.lease))
             with contextlib.suppress(OSError):
-                if self._apply(await self._files.do(events.poll)):
+                if self._apply_until_takeover(await self._files.do(events.poll)):
                     return self._result(EXIT_TRY_AGAIN, "another program has taken its run over")
             if claim is not None and claim.ended is not None and self._tracker.run.ended is not None:
                 return self._result(claim.ended, "")
             now = time.monotonic()
             silence = watch.unchanged(now, claim)
-            if min(silence, now - queried_at) > STALE_LEASE:
+            is_query_due = min(silence, now - queried_at) > STALE_LEASE
+            if is_query_due:
                 queried_at = now
                 why = await self._files.do(self._why_job_ends)
                 if claim is not None and claim.ended is not None:  # a full folder has lost the last events
@@ -185,8 +195,11 @@ class TrainingRuntime(Runtime):
                 interval = MIN_POLL_INTERVAL
             self._news.clear()
 
-    def _apply(self, events: list[Event]) -> bool:
-        """Returns True at the start of a later session, which a client may find after a long pause."""
+    def _apply_until_takeover(self, events: list[Event]) -> bool:
+        """Passes events to the tracker, and closes the workers of a stopping run.
+
+        Returns True at the start of a later session, which a client may find after a long pause.
+        """
         tracker = self._tracker
         for event in events:
             if event.kind is Kind.RUN_STARTED and tracker.run.replicas:
@@ -195,13 +208,14 @@ class TrainingRuntime(Runtime):
                 self._end_reason = str(event.data.get("why", ""))
             tracker.observe(event)
         tracker.update()
+        may_need_calls_to_save = not self.stopped and tracker.run.save is not None
         # Not before the stop is recorded: workers that exit earlier count as finished.
-        if tracker.run.stop and (self.stopped or tracker.run.save is None):
+        if tracker.run.stop and not may_need_calls_to_save:
             self._close_workers()
         return False
 
     def _result(self, code: int, why: str) -> tuple[int, str]:
-        """The arguments apply if the run has not recorded its end."""
+        """Returns the run's exit code and its reason, or the arguments if the run has not recorded its end."""
         run = self._tracker.run
         if run.ended is None:
             return code, why
@@ -212,7 +226,10 @@ class TrainingRuntime(Runtime):
     # Closing.
 
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
-        """Waits until an unfinished training has saved. The run also ends if that wait is interrupted."""
+        """Stops the run, and waits until an unfinished training has saved.
+
+        The run also ends if that wait is interrupted.
+        """
         self._check_process()
         self.before_stop()
         self._stop_at_exit(False)
@@ -224,10 +241,11 @@ class TrainingRuntime(Runtime):
         self.run.ended.wait()
 
     async def _close(self, grace: float, code: int, why: str) -> None:
+        """Asks the run to stop, with an exit code that also reflects unfinished work and missing nodes."""
         mesh = self.mesh_state
         tracker = self._tracker
         if code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
-            await self._until(lambda: not any(process.sent for process in mesh.processes), grace)
+            await self._wait_until(lambda: not any(process.sent for process in mesh.processes), grace)
             has_work_left = bool(tracker.unfinished) and not tracker.run.training_is_finished
             if has_work_left and mesh.failed:
                 code = EXIT_FAILED
@@ -250,7 +268,10 @@ class TrainingRuntime(Runtime):
         self.loop.schedule(self._tasks.spawn, self._request_stop(code, why))
 
     async def _request_stop(self, code: int, why: str) -> None:
-        """A file needs no running replica, and a message no space in the run folder."""
+        """Writes a stop request. While that fails, also sends the request through the relays.
+
+        A file needs no running replica, and a message needs no space in the run folder.
+        """
         write = partial(request_stop, self.run.files, code, why)
         while not self.run.ended.is_set() and not await self._files.do(write):
             self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "stop_run", "why": why, "code": code})
@@ -258,7 +279,10 @@ class TrainingRuntime(Runtime):
         self._news.set()
 
     async def _let_workers_exit(self, timeout: float) -> None:
-        """Idle workers finalize their actors, and exit with code 0."""
+        """Closes the workers' connections, and waits up to `timeout` seconds for their exit.
+
+        Idle workers finalize their actors, and exit with code 0.
+        """
         mesh = self.mesh_state
         replicas = {mesh.rank_of(process)[0] for process in mesh.processes if process.state is ProcessState.UP}
 
@@ -267,14 +291,15 @@ class TrainingRuntime(Runtime):
 
         self._close_workers()
         mesh.stopping = True
-        await self._until(have_exited, timeout)
+        await self._wait_until(have_exited, timeout)
         if not have_exited():
             log.warning("mesh %s: terminating the processes that have not exited within %g s", mesh.name, timeout)
 
     def _close_workers(self) -> None:
         self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "close"})
 
-    async def _until(self, condition: Callable[[], bool], timeout: float) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], timeout: float) -> None:
+        """Waits until the condition holds, the timeout expires or the run ends."""
         deadline = time.monotonic() + timeout
         while not condition() and time.monotonic() < deadline and not self.run.ended.is_set():
             await asyncio.sleep(MIN_POLL_INTERVAL)

@@ -126,7 +126,7 @@ class Agent:
         self._orphaned = False
         self._time_limit_warned = False
         self._mesh_stop: tuple[str, int] | None = None
-        self._sigterm = SigtermHold(link.request_heartbeat, partial(self._on_signal, signal.SIGTERM))
+        self._sigterm = SigtermHold(link.request_heartbeat, partial(self._shut_down_on_signal, signal.SIGTERM))
         self._outlived_sigterm: set[int] = set()  # the ranks that have left it to the agent
 
         # The node, across attempts
@@ -209,7 +209,7 @@ class Agent:
     def _handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            loop.add_signal_handler(number, partial(self._on_signal, number))
+            loop.add_signal_handler(number, partial(self._shut_down_on_signal, number))
         if backend_of(self._spec.cluster).uses_slurm:
             loop.add_signal_handler(signal.SIGTERM, self._sigterm.on_signal)
         warning = job_signals.step_warning_signal(os.environ)
@@ -238,7 +238,7 @@ class Agent:
         with self._port_reservation.pop_all():
             return free_port(self._port_reservation)
 
-    def _on_signal(self, number: int, run_ends: bool = False) -> None:
+    def _shut_down_on_signal(self, number: int, run_ends: bool = False) -> None:
         self._spawn(self._shut_down(self._spec.policy.stop_grace, 128 + number, run_ends))
 
     def _on_warning(self) -> None:
@@ -285,12 +285,14 @@ class Agent:
         self._link.report(report)
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
+        """Has the current attempt report a rank's exit. `Ranks` calls this as its `on_exit`."""
         rank_exit = self._attempt.on_exit(rank_exit)
         if self._attachment is not None:
             self._attachment.on_exit()
         self._spawn(self._report_exit(self._attempt, rank_exit))
 
     async def _report_exit(self, attempt: Attempt, rank_exit: Exit) -> None:
+        """Reports a rank's exit, unless a SIGTERM for the whole job step turns out to end the agent."""
         await self._sigterm.wait()  # if SIGTERM has ended the rank, it has neither failed nor finished its training
         if not self._sigterm.has_shut_down:
             await attempt.report_exit(rank_exit)
@@ -318,6 +320,7 @@ class Agent:
             self._attempt.on_packet(rank, packet)
 
     def _on_rank_sigterm(self, rank: int) -> None:
+        """Tells a rank that has received SIGTERM to die, unless the signal announces a preemption."""
         attempt = self._attempt
 
         def let_die() -> None:
@@ -361,16 +364,16 @@ class Agent:
         self._spawn(self._attachment.run())
 
     async def _check_new_node(self) -> bool:
-        """Waits for the GPUs' memory in a new job step, and returns the result of `_check_health`.
+        """Waits for the GPUs' memory in a new job step, and returns whether the node passes its health check.
 
-        The previous job step may have run on these GPUs a moment ago.
+        The previous job step may have run on these GPUs a moment ago. A failed check shuts the agent down.
         """
         follows_ranks = self._identity["step"] > 1 and self._standby_ranks is None
         if held := await self._gpu_memory.wait(follows_ranks):
             print(f"slurm-ft agent: {held}", file=sys.stderr)
-        return await self._check_health()
+        return await self._pass_health_check_or_shut_down()
 
-    async def _check_health(self) -> bool:
+    async def _pass_health_check_or_shut_down(self) -> bool:
         """Returns whether the node passes the run's health check. If not, reports the node and shuts the agent down."""
         recovering = self._attempt.number > 0 or self._standby_ranks is not None  # a spare was checked in advance
         problem = await health_check.find_problem(self._spec, self._host, recovering)
@@ -562,7 +565,7 @@ class Agent:
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
         is_swept = self._cleared == attempt - 1
-        summary = "" if is_swept else await self._sweep(attempt)
+        summary = "" if is_swept else await self._remove_leftovers(attempt)
         unlocked = await self._cleaner.release_for_other_nodes(attempt, self._hosts) if attempt > 1 else ""
         for text in filter(None, (summary, unlocked)):
             print(f"slurm-ft agent: before attempt {attempt}: {text}", file=sys.stderr)
@@ -622,8 +625,8 @@ class Agent:
             return
         await self._ranks.clear(grace, self._attempt.jit.write)
         self._attempt.aggregator.flush(last=True)  # this node may be the only one that reports steps
-        summary = await self._sweep(attempt + 1)  # first, or the check would take the GPUs for occupied
-        if not await self._check_health():
+        summary = await self._remove_leftovers(attempt + 1)  # first, or the check would take the GPUs for occupied
+        if not await self._pass_health_check_or_shut_down():
             return
         with contextlib.suppress(TimeoutError):  # the job log does not return to an earlier attempt
             await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
@@ -635,8 +638,11 @@ class Agent:
             message["job_oom"] = True
         self._link.report(message)
 
-    async def _sweep(self, attempt: int) -> str:
-        """Frees the node of all attempts before this one. Returns a summary, or ''."""
+    async def _remove_leftovers(self, attempt: int) -> str:
+        """Removes what the attempts before `attempt` have left, and waits for their GPU memory.
+
+        Returns a summary, or ''.
+        """
         summary = await self._cleaner.sweep(attempt)
         held = await self._gpu_memory.wait() if attempt > 1 else ""
         return "; ".join(filter(None, (summary, held)))
@@ -686,7 +692,7 @@ class Agent:
             self._exit_code.set_result(code)
 
     async def _inject(self, message: Inject) -> str:
-        """Returns an error message, or ''."""
+        """Injects a fault. Returns an error message, or '' on success."""
         if message["kind"] == "link":
             self._attempt.take_link_down(message.get("seconds") or PERMANENT)
             return ""

@@ -243,7 +243,7 @@ class ReportAggregator:
             self._error = error
 
     def heartbeat_fields(self) -> RankActivity:
-        """Returns the summary of rank activity for the next heartbeat."""
+        """Returns the summary of rank activity for the next heartbeat, and clears the timing samples."""
         ranks = self._ranks.values()
         intervals = next((state.step_times.usual for state in ranks if state.step_times), None)
         asking = {rank for rank, at in self._asked_at.items() if time.monotonic() - at < ASK_LIFETIME}

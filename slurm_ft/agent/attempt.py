@@ -123,7 +123,7 @@ class Attempt:
             self._socket.send(rank, {"type": "link", "seconds": seconds})
 
     def on_packet(self, rank: int, packet: Packet) -> None:
-        """Handles one of rank_packets.py."""
+        """Routes a rank's packet (wire/rank_packets.py) to the part of the attempt that handles it."""
         kind = packet.get("type")
         self.pauses.observe(rank, packet)
         self._wrapped.observe(rank, packet)
@@ -168,6 +168,7 @@ class Attempt:
             self._link.request_heartbeat()
 
     def _on_mesh_worker(self, rank: int, packet: rank_packets.MeshWorker) -> None:
+        """Records that a worker has entered or left `as_rank`. The end of its training is reported as `rank_done`."""
         if packet["state"] == "training":
             self._waiting_for_calls.discard(rank)
             return
@@ -179,6 +180,7 @@ class Attempt:
             self._link.report({"type": "rank_done", "attempt": self.number, "rank": rank, "serves": True})
 
     def _on_mesh_request(self, packet: rank_packets.MeshRequest) -> None:
+        """Notes that the client closes its mesh, or reports a failure so that the controller restarts the replica."""
         if packet["attempt"] != self.number:
             return
         if packet["request"] == "close":
@@ -194,8 +196,10 @@ class Attempt:
         self._link.report(report)
 
     def on_exit(self, rank_exit: Exit) -> Exit:
-        """Reports all that the rank has said, which must precede its exit in the event log. Returns the exit to
-        report."""
+        """Reports all that the rank has said, which must precede its exit in the event log.
+
+        Returns the exit to pass to `report_exit`. That is a failure if a wrapper has hidden the death of its training.
+        """
         self._socket.drain(rank_exit.rank)
         if rank_exit.code == 0 and self._wrapped.has_died(rank_exit.rank):
             rank_exit = replace(rank_exit, code=EXIT_FAILED, hidden_by_wrapper=True)
@@ -220,6 +224,7 @@ class Attempt:
                 ranks.died_behind_wrapper(rank)
 
     async def report_exit(self, rank_exit: Exit) -> None:
+        """Sends `rank_done` or `rank_failed` to the controller. Any exit from an open mesh is a failure."""
         if rank_exit.code == 0 and self._serves_mesh:
             self._link.report(self.exits.failure(rank_exit, self.first_rank, "its mesh is still open"))
             return
@@ -230,7 +235,7 @@ class Attempt:
             report["outside_training"] = True
         self._link.report(report)
 
-    def _check_worker_loop(self) -> None:
+    def _report_frozen_worker_loop(self) -> None:
         now = time.monotonic()
         if (silence := self._worker_loop.check(now)) and self._ranks().numbers:
             report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now - silence), self.first_rank)
@@ -239,7 +244,8 @@ class Attempt:
             self._link.report(report)
 
     def add_status(self, heartbeat: Heartbeat) -> None:
-        self._check_worker_loop()
+        """Adds the attempt's fields to a heartbeat. First reports a frozen Monarch worker loop as a hang."""
+        self._report_frozen_worker_loop()
         if savers := self.checkpoints.savers:
             heartbeat["saver"] = savers[min(savers)]
         if since := min(filter(None, self.checkpoints.busy_since.values()), default=None):

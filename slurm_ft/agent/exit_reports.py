@@ -43,7 +43,10 @@ class ExitReports:
     """What slurm-ft has added to the command of each rank that has yet to make a step."""
 
     async def describe(self, rank_exit: Exit, first_rank: int, logs: RankLogs) -> RankDone | RankFailed:
-        """Includes the traceback if that can be read in time. `first_rank` is the lowest rank on this node."""
+        """Returns the report of an exit, with the traceback if that can be read in time.
+
+        `first_rank` is the lowest rank on this node.
+        """
         if rank_exit.code == 0:
             await logs.flush()  # without a timeout: this report may end the job, and the output would be lost
             return {"type": "rank_done", "attempt": self.attempt, "rank": rank_exit.rank}
@@ -65,7 +68,10 @@ class ExitReports:
         return report
 
     def rehearsal(self, rank: int, first_rank: int, what: str) -> RankFailed:
-        """Describes a rank that waits to be restarted. If it exited, its wrapper could run the next command."""
+        """Describes a rank that waits to be restarted, and marks its failure as injected.
+
+        If the rank exited instead, its wrapper could run the next command.
+        """
         self.injected.add(rank)
         report = self.failure(Exit(rank, -signal.SIGTERM, time.monotonic()), first_rank)
         report["what"] = what

@@ -125,13 +125,14 @@ class JitWrites:
         return rank in self._socket.ranks() and rank in self._running()
 
     def _expect(self, rank: int, timeout: float) -> None:
+        """Counts a rank as writing, and gives it `timeout` seconds for its next packet."""
         self._writers[rank] = time.monotonic(), timeout
         if self._idle.is_set():
             self._idle.clear()
             self._send(None)
-            asyncio.get_running_loop().call_soon(self._check_writers)
+            asyncio.get_running_loop().call_soon(self._give_up_dead_or_stalled)
 
-    def _check_writers(self) -> None:
+    def _give_up_dead_or_stalled(self) -> None:
         for rank in list(self._writers):
             self._socket.drain(rank)  # a result that is still unread must not count as a death or a stall
             if rank not in self._writers:
@@ -142,7 +143,7 @@ class JitWrites:
             elif time.monotonic() - heard > timeout:
                 self._fail(rank, f"rank {rank} made no progress for {timeout:g} s")
         if self._writers:
-            asyncio.get_running_loop().call_later(POLL_INTERVAL, self._check_writers)
+            asyncio.get_running_loop().call_later(POLL_INTERVAL, self._give_up_dead_or_stalled)
 
     def _fail(self, rank: int, error: str) -> None:
         self._finish(rank, {"step": None, "bytes": 0, "seconds": 0.0, "error": error})
@@ -173,5 +174,8 @@ class JitWrites:
 
 
 def _precedence(result: JitResult) -> tuple[bool, bool]:
-    """One rank that has seen the complete checkpoint outweighs the errors of the others."""
+    """Returns a sort key for results: a complete checkpoint beats an error, which beats an empty result.
+
+    One rank that has seen the complete checkpoint outweighs the errors of the others.
+    """
     return result["step"] is not None and not result["error"], bool(result["error"])

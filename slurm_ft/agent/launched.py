@@ -89,7 +89,7 @@ class LaunchedRanks:
             try:
                 await self._supervise(connection, request, task)
             except OSError:  # the launcher has died, and its ranks die with it
-                self._ranks.lose_launcher(task)
+                self._ranks.kill_launched(task)
 
     def _problem(self, request: LaunchRequest) -> str:
         name = request["name"]

@@ -169,7 +169,7 @@ class Cleaner:
         self._memory = SharedMemory()
 
     async def sweep(self, attempt: int) -> str:
-        """Cleans up after all earlier attempts. Returns a summary, or ''."""
+        """Kills earlier attempts' processes, and removes their locks and shared memory. Returns a summary, or ''."""
         with contextlib.suppress(TimeoutError):
             work = self._proc.do(partial(sweep, self._id(attempt), self._memory, SWEEP_TIMEOUT))
             result = await wait_for(work, 2 * SWEEP_TIMEOUT)
@@ -182,7 +182,10 @@ class Cleaner:
         return await self._in_run_folder(partial(release, self._id(attempt), self._memory))
 
     async def release_for_other_nodes(self, attempt: int, hosts: Collection[str]) -> str:
-        """Precedes the start of `attempt` on `hosts`, when no earlier rank is left. Returns a summary, or ''."""
+        """Removes the locks that other agents could not remove. Returns a summary, or ''.
+
+        Call it before `attempt` starts on `hosts`, when no earlier rank is left.
+        """
         return await self._in_run_folder(partial(release_for_other_nodes, self._id(attempt), hosts))
 
     async def _in_run_folder(self, work: Callable[[], list[str]]) -> str:

@@ -81,8 +81,11 @@ class Outbox:
             )
 
     def send(self, message: Report) -> None:
-        """Sends a report with its text truncated. Drops one that is still too large before it gets a number, because
-        all later reports would wait for it forever."""
+        """Numbers a report and sends it, with its text truncated.
+
+        A report that is still too large is dropped before it gets a number, because all later reports would wait for it
+        forever.
+        """
         self.flush()
         numbered: Report = truncate_strings(message)
         if len(json.dumps(numbered)) > MAX_REPORT_BYTES:
@@ -96,6 +99,7 @@ class Outbox:
         self._send(numbered)
 
     def acknowledge(self, n: int) -> None:
+        """Discards the messages up to number `n`, which the controller has written to disk."""
         while self._unacknowledged and self._unacknowledged[0][1]["n"] <= n:
             self._unacknowledged.popleft()
 

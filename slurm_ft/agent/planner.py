@@ -101,7 +101,10 @@ class Planner:
 
     @property
     def _learns_imports(self) -> bool:
-        """Without pinned files, a restart may run other code than was traced."""
+        """Whether zygotes preload what the first attempt has imported.
+
+        That needs pinned files, because a restart may otherwise run other code than was traced.
+        """
         replica = self.spec.replica
         return replica.zygote and self._pins_files and not replica.image
 
@@ -116,12 +119,16 @@ class Planner:
         return environment
 
     def _container(self) -> Container:
-        """Prepares the container. Its name derives from the replica, so that it replaces a stale container of that
-        replica. A standby agent has no replica yet and uses its PID."""
+        """Prepares the container.
+
+        Its name derives from the replica, so that it replaces a stale container of that replica. A standby agent has no
+        replica yet and uses its PID.
+        """
         from slurm_ft.agent.containers.runtimes import prepare_container  # most runs use no container
 
         host = self.hosts[self.index]
-        key = f"{self.paths.root}#{host}#{self.replica if self.socket else f'standby {os.getpid()}'}"
+        owner = self.replica if self.socket else f"standby {os.getpid()}"
+        key = f"{self.paths.root}#{host}#{owner}"
         name = f"slurm-ft-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
         return prepare_container(self.spec, self.paths, host, name, self.platform)
 
@@ -144,7 +151,7 @@ class Planner:
     def launched_plans(
         self, attempt: int, first_host: str, port: int, use_keeper: bool, given_up_step: int | None, count: int
     ) -> list[RankPlan]:
-        """Like `plans`, for the `count` ranks that the user's launcher starts on each node."""
+        """Returns a plan for each of the `count` ranks that the user's launcher starts on this node. See `plans`."""
         overrides = {name: value for name, value in self.spec.replica.environment.items() if name != "WORLD_SIZE"}
         replica = replace(self.spec.replica, ranks_per_host=count, environment=overrides)
         host = replace(self.spec.host, rank_cpus="")  # the ranks inherit their task's CPUs

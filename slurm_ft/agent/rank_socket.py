@@ -39,7 +39,7 @@ class RankSocket:
         on_packet: Callable[[int, Packet], None],
         on_launcher: Callable[[socket.socket, LaunchRequest], None] = lambda connection, _: connection.close(),
     ) -> None:
-        """`on_launcher` takes over the connection of a launcher such as torchrun."""
+        """Starts to listen. `on_launcher` takes over the connection of a launcher such as torchrun."""
         self._on_launcher = on_launcher
         self.name = f"@slurm-ft-{secrets.token_hex(12)}"
         self._on_packet = on_packet
@@ -65,6 +65,7 @@ class RankSocket:
         asyncio.get_running_loop().add_reader(connection, self._read, connection, {"rank": -1})
 
     def _read(self, connection: socket.socket, sender: dict[str, int]) -> None:
+        """Handles one packet, or closes a connection that has ended. A `hello` stores its rank in `sender`."""
         try:
             data = connection.recv(PACKET_BYTES + 1)
             if len(data) > PACKET_BYTES:  # the rest is lost, but the rank still needs its connection

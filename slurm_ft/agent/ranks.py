@@ -213,7 +213,7 @@ class Ranks:
             return None
 
     def start(self, plans: Sequence[RankPlan]) -> None:
-        """Starts the ranks. One whose program cannot be executed is reported immediately with code 127 or 126."""
+        """Starts the ranks. A rank whose program cannot be executed is reported immediately with code 127 or 126."""
         self._clearing = False
         self._zygote = self._zygote or self._start_zygote()
         self.logs.release()
@@ -254,6 +254,7 @@ class Ranks:
         return rank
 
     def _on_task_exit(self, task: _Rank, process: subprocess.Popen[bytes]) -> None:
+        """Handles the exit of a spawned task, or passes it to `defer_exit` while the task's program still runs."""
         has_program = bool(self._children(task)) or self.attached_pid(task.plan.rank) not in (None, task.pid)
         asyncio.get_running_loop().remove_reader(task)
         if self.defer_exit is None or self._clearing or not has_program:
@@ -261,7 +262,7 @@ class Ranks:
             self.logs.release(log.path)
             self._wait_for_filters(task, process, log, time.monotonic() + FILTER_TIMEOUT)
             return
-        task.deferred_exit = partial(self._on_spawned_exit, task, process)
+        task.deferred_exit = partial(self._kill_group_and_reap, task, process)
         self.defer_exit(partial(self._resume_exit, task))
 
     def _wait_for_filters(self, task: _Rank, process: subprocess.Popen[bytes], log: RankLog, deadline: float) -> None:
@@ -271,14 +272,18 @@ class Ranks:
             again = partial(self._wait_for_filters, task, process, log, deadline)
             asyncio.get_running_loop().call_later(FILTER_POLL_INTERVAL, again)
         else:
-            self._on_spawned_exit(task, process)
+            self._kill_group_and_reap(task, process)
 
     def _resume_exit(self, task: _Rank) -> None:
         if handler := task.deferred_exit:
             task.deferred_exit = None
             handler()
 
-    def _on_spawned_exit(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
+    def _kill_group_and_reap(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
+        """Kills the process group of a task that has exited, reaps the task and removes it.
+
+        If a wrapper that is being stopped has left its program running, first terminates that program and waits for it.
+        """
         at = time.monotonic()
         loop = asyncio.get_running_loop()
         loop.remove_reader(rank)
@@ -288,7 +293,7 @@ class Ranks:
                 if not self.has_own_sigterm(rank.plan.rank):
                     rank.program.send_signal(signal.SIGTERM)
                 rank.program.send_signal(signal.SIGCONT)
-                loop.add_reader(rank.program, self._on_spawned_exit, rank, process)
+                loop.add_reader(rank.program, self._kill_group_and_reap, rank, process)
                 return
             rank.program.close()
         with contextlib.suppress(ProcessLookupError):
@@ -296,6 +301,10 @@ class Ranks:
         self._remove(rank, process.wait(), at)
 
     def _remove(self, rank: _Rank, code: int, at: float) -> None:
+        """Forgets a process that has exited, kills the ranks that it has launched, and reports its exit.
+
+        During `clear`, the exit of a task's last launched rank also terminates the task.
+        """
         if rank.handle is not None:
             rank.handle.close()
         if rank.task:
@@ -344,8 +353,8 @@ class Ranks:
     def on_launched_exit(self, plan: RankPlan, code: int, at: float) -> None:
         self._remove(self._launched[plan.rank], code, at)
 
-    def lose_launcher(self, task: RankPlan) -> None:
-        """Watches for the exit of a dead launcher's ranks, which it can no longer report."""
+    def kill_launched(self, task: RankPlan) -> None:
+        """Kills the ranks of a dead launcher, and watches for their exits, which it can no longer report."""
         for rank in [rank for rank in self._launched.values() if rank.task and rank.task.plan is task]:
             if rank.signal(signal.SIGKILL):
                 asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
@@ -459,9 +468,11 @@ class Ranks:
             self._signal_program(item, signal.SIGCONT)
 
     async def clear(self, grace: float, before_signal: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them. Does not call
-        `on_exit`. Awaits `before_signal` before each of the two, because SIGTERM itself may start a checkpoint.
-        Without `grace` there is no SIGTERM."""
+        """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them.
+
+        Does not call `on_exit`. Awaits `before_signal` before each of the two signals, because SIGTERM itself may start
+        a checkpoint. Without `grace` there is no SIGTERM.
+        """
         self._clearing = True
         if before_signal:
             await before_signal()

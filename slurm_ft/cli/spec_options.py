@@ -208,6 +208,7 @@ def _replica_spec(options: Mapping[str, Any], ranks_per_node: int, preset: Prese
         | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"])
         | _variable_if_set(env.STATE_INTERFACE, options["state_interface"])
     )
+    on_demand_copies = 1 if options["copies"] == 1 else MAX_COPIES
     return ReplicaSpec(
         command=tuple(options["command"]),
         hosts=options["nodes_per_replica"],
@@ -221,7 +222,7 @@ def _replica_spec(options: Mapping[str, Any], ranks_per_node: int, preset: Prese
         binds=tuple(options["binds"]),
         copies=1 if options["copies"] is None else options["copies"],
         compile_cache=options["compile_cache"],
-        on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
+        on_demand_copies=0 if options["keeper"] == "off" else on_demand_copies,
         adapters=options["adapters"],
         pin_files=options["pin_files"],
         preset=preset,
@@ -272,7 +273,10 @@ def preset_of(options: Mapping[str, Any]) -> Preset:
 
 
 def _is_signal_harmless(options: Mapping[str, Any]) -> bool:
-    """Programs exit after TERM, INT and the job's time limit warning, so these never request a periodic checkpoint."""
+    """Returns whether the program has a save signal after which it trains on.
+
+    Programs exit after TERM, INT and the job's time limit warning, so these never request a periodic checkpoint.
+    """
     is_fatal = _signal_name(options["save_signal"]) in ("", "SIGTERM", "SIGINT")
     return not is_fatal and not options.get("signal_is_warning")
 
@@ -300,7 +304,8 @@ def default_name(command: Sequence[str]) -> str:
     if not command:
         return "run"
     command = main_program(command)
-    command = (strip_launcher(command) if detect_launcher(command) else ()) or command
+    if detect_launcher(command):
+        command = strip_launcher(command) or command
     command = split_program_flag(command)
     name = command[0]
     index = program_index(command) if is_python(name) else None

@@ -161,7 +161,7 @@ def _submit_command(
     submitted = submit(options, spec)
     if submitted is None:
         return
-    _show(options, spec.name, submitted, cluster, since)
+    _show_and_follow(options, spec.name, submitted, cluster, since)
 
 
 def _gpus_of_job(options: dict[str, Any]) -> int | None:
@@ -210,7 +210,9 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
         slurm_job.record_submission(paths, script.name, links)
     if run_dir != queued and not options["parsable"]:
         click.echo("note: the job chooses its run folder when it starts; the path below will lead to it", err=True)
-    _show(options, script.name, Submitted(first.job_id, paths, first.cluster), "slurm", since, is_script=True)
+    _show_and_follow(
+        options, script.name, Submitted(first.job_id, paths, first.cluster), "slurm", since, is_script=True
+    )
 
 
 def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -> None:
@@ -220,10 +222,10 @@ def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -
         arrays.show(name, job_id, run_dir)
 
 
-def _show(
+def _show_and_follow(
     options: dict[str, Any], name: str, submitted: Submitted, cluster: str, since: int, is_script: bool = False
 ) -> None:
-    """Prints the job ID and follows the run, unless --no-wait or --parsable is set."""
+    """Prints the job ID. Without --no-wait or --parsable, follows the run and exits with its code."""
     job_id = submitted.job_id
     if options["parsable"]:
         click.echo(job_id)

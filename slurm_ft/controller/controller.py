@@ -106,7 +106,7 @@ class Controller:
         holder: LeaseHolder | None = None,
         copy: str = "",
     ) -> None:
-        """`session` is the session's ID, and `copy` the node-local directory for `--stage`."""
+        """Creates the parts. `session` is the session's ID, and `copy` the node-local directory for `--stage`."""
         self.paths = paths
         self.server = server
         self.lease = holder or LeaseHolder()
@@ -313,7 +313,7 @@ class Controller:
             partial(self.dispatcher.run, self.server),
             self._run_ticks,
             lambda: keep_published(paths.endpoint, self.server.endpoint, files, self.lease),
-            partial(poll_requests, paths, files, self.peers, self.stopper, injector.inject, note, self._is_logged),
+            partial(poll_requests, paths, files, self.peers, self.stopper, injector.inject, note, self._flush_events),
             partial(self.moves.poll_requests, paths, files, self.recorder.writer),
             partial(watch_drains, spec, state, record),
             partial(self.state_writer.run, self.lease, self.peers.heartbeat_interval),
@@ -372,7 +372,8 @@ class Controller:
         await self._shut_down()
         return code
 
-    def _is_logged(self) -> bool:
+    def _flush_events(self) -> bool:
+        """Waits briefly for the event log. Returns whether it is complete, and this controller is still in charge."""
         return self.recorder.writer.flush(FLUSH_TIMEOUT) and self.lease.may_act()
 
     async def _run_ticks(self) -> None:
@@ -433,7 +434,10 @@ class Controller:
         self.server.close()
 
     async def _relaunch(self) -> None:
-        """Leaves the new layout to the next controller. If events are lost, that one repeats the relaunch."""
+        """Ends the services, and installs the new layout for the next controller.
+
+        If events are lost, the next controller repeats the relaunch.
+        """
         await self._end_services()
         self.staging.detach()  # the next controller uses the same copies
         await self.notifier.end()

@@ -175,6 +175,7 @@ class Dispatcher:
             self.layout.on_rank_done()
 
     def _on_heartbeat(self, name: bytes, peer: Peer, message: protocol.Heartbeat) -> None:
+        """Passes a heartbeat's news to the parts. Queues its acknowledgement, or asks for a hello after a loss."""
         now = time.monotonic()
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
             self.stopper.stop(*SIGNALS[signal.SIGUSR2])
@@ -220,6 +221,7 @@ class Dispatcher:
         self._on_disk[peer.key] = received if unwritten is None else unwritten - 1
 
     def _on_hello(self, name: bytes, message: protocol.Hello) -> None:
+        """Registers an agent and repeats what it has missed, or shuts it down if its job step is outdated."""
         peer = Peer(message["replica"], message["step"], message["index"], message["host"], time.monotonic())
         if peer.replica >= len(self.supervisor.state.replicas):  # left from before a relaunch
             self.peers.send(name, {"type": "shutdown", "grace": 0.0, "jit": False})

@@ -168,13 +168,17 @@ class Supervisor:
     def _perform_unless_held(self, due: list[actions.Action]) -> bool:
         """Performs the actions, except for launches and an end that are on hold. Returns whether it did any."""
         has_acted = False
-        why = ""
+        why_held = ""
         for action in due:
-            if isinstance(action, actions.LaunchStep) and (why := why or self.effects.hold()):
-                self.reasons[action.replica] += f", but the launch is on hold: {why}"
-            elif not isinstance(action, actions.EndRun) or self.may_end(action.code):
-                self.perform(action)
-                has_acted = True
+            if isinstance(action, actions.LaunchStep):
+                why_held = why_held or self.effects.hold()  # a hold also applies to all later launches
+                if why_held:
+                    self.reasons[action.replica] += f", but the launch is on hold: {why_held}"
+                    continue
+            if isinstance(action, actions.EndRun) and not self.may_end(action.code):
+                continue
+            self.perform(action)
+            has_acted = True
         return has_acted
 
     def perform(self, action: actions.Action) -> None:
@@ -251,6 +255,7 @@ class Supervisor:
         self.record(Kind.AGENT_LOST, replica.id, step=replica.step, index=index, host=host, age=silence, what=what)
 
     def _launch(self, replica: Replica, free: bool) -> None:
+        """Launches a replica's next job step. A launch that fails is recorded as a job step that has exited."""
         # Skip any number that an unrecorded job step may have, so that its agents are recognized and shut down.
         maybe_used = replica.step + 1 if replica.id in self.maybe_launched else replica.step
         step = max(maybe_used, self.highest_steps.get(replica.id, 0)) + 1

@@ -95,7 +95,7 @@ class Steps:
 
         The task of a lost agent never exits, so its job step is killed as soon as the other agents have exited.
         """
-        self._spawn(self._escalate(replica, grace, lost))
+        self._spawn(self._terminate_then_kill(replica, grace, lost))
 
     def mark_agents_exited(self, replica: int, step: int) -> None:
         """Notes that all agents of a job step have announced their exit."""
@@ -126,11 +126,11 @@ class Steps:
         done.set()
         self._exited(replica, step, ended)
 
-    async def _escalate(self, replica: Replica, grace: float, lost: LostAgents) -> None:
+    async def _terminate_then_kill(self, replica: Replica, grace: float, lost: LostAgents) -> None:
         handle, done = self._steps[replica.id]
 
         async def wait_for_agents(seconds: float) -> bool:
-            """Returns False if agents that are not lost have outlasted `seconds`."""
+            """Waits until the agents that are not lost have exited. Returns False if they outlast `seconds`."""
             deadline = time.monotonic() + seconds
             while not await _wait_for_event(END_POLL, done):
                 only_lost_agents_remain = not self._peers.has_step(replica.id, replica.step) and lost()

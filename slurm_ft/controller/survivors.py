@@ -60,6 +60,8 @@ def _has_left_for_move(state: RunState, replica: int) -> bool:
 
 
 class SurvivorNotifier:
+    """Sends `abort` commands for the quorum members that have failed or become unreachable."""
+
     def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, spawn: Spawn) -> None:
         self._supervisor = supervisor
         self._peers = peers
@@ -92,7 +94,8 @@ class SurvivorNotifier:
 
         A request for a quorum outlives its sender, so a replica can become a member after its failure was announced.
 
-        The ranks cannot tell it from its next attempt, which has the same ID. Only that one reports the quorum.
+        The ranks cannot tell the dead attempt from the next, which has the same ID. But only a live attempt reports
+        the quorum.
         """
         if quorum_id is None or self._quorums.get(replica) == quorum_id:
             return
@@ -106,6 +109,7 @@ class SurvivorNotifier:
         self._spawn(self._abort_dead_members(replica, quorum_id, dict(self._losses)))
 
     async def _abort_dead_members(self, survivor: int, quorum_id: int, losses: dict[str, _Loss]) -> None:
+        """Waits for the reports of a quorum, then sends an abort for each lost member that had not rejoined by then."""
         await asyncio.sleep(REPORT_TIMEOUT)
         for member, loss in losses.items():
             if loss.returned_in > quorum_id:
@@ -113,7 +117,10 @@ class SurvivorNotifier:
                 self._peers.send_to_replica(self._supervisor.state.replicas[survivor], command)
 
     async def _send_aborts(self, lost: int, member: str, survivors: list[int], **extra: bool) -> None:
-        """Sends in batches, so that notifying a thousand replicas does not delay the restart of the failed one."""
+        """Tells the survivors to abort their collectives with `member`, and records which were told.
+
+        Sends in batches, so that notifying a thousand replicas does not delay the restart of the failed replica.
+        """
         command = protocol.Abort(type="abort", member=member)
         notified = list[int]()
         for start in range(0, len(survivors), BATCH_SIZE):

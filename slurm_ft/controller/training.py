@@ -108,7 +108,10 @@ class TrainingTracker:
             self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
 
     def _on_donated(self, donor: str) -> None:
-        """A donor that had stalled is back, although its next commit may be reported after that of the healed peer."""
+        """Tells the hang detector that the donor of a heal is alive.
+
+        A donor that had stalled is back, although its next commit may be reported after that of the healed peer.
+        """
         for number, member in self.progress.members.items():
             if member == donor:
                 self._hangs.came_back(number, time.monotonic())
@@ -120,9 +123,9 @@ class TrainingTracker:
                 self._launcher_warnings.add(warning)
                 self._supervisor.note(warning)
         if self._is_current(replica, report["attempt"]):
-            self._check_rank_count(self._supervisor.state.replicas[replica], report)
+            self._fail_if_rank_counts_differ(self._supervisor.state.replicas[replica], report)
 
-    def _check_rank_count(self, replica: Replica, report: protocol.LauncherStarted) -> None:
+    def _fail_if_rank_counts_differ(self, replica: Replica, report: protocol.LauncherStarted) -> None:
         """Fails the attempt if its launcher starts different numbers of ranks on two nodes."""
         count = report["ranks_per_host"]
         stage = report["stage"]
@@ -175,7 +178,10 @@ class TrainingTracker:
             self._mark_training(replica, report["attempt"])
 
     def _on_commit_batch(self, replica: int, report: protocol.CommitBatch, now: float) -> None:
-        """Skips commits that are already logged. The log has no sequence numbers for them, so votes are counted."""
+        """Takes in the commits of a batch that are not logged yet.
+
+        The log has no sequence numbers for commits, so votes are counted.
+        """
         progress = self.progress.of(replica)
         attempt = report["attempt"]
         ended = self._clock() - report["age"]
@@ -210,7 +216,10 @@ class TrainingTracker:
         self._supervisor.record(Kind(report["type"]), replica, **data)
 
     def _step_of_attempt(self, replica: int) -> int | None:
-        """Until an attempt reports a step, the last known one is an earlier attempt's, and may be higher or lower."""
+        """Returns the training step that the current attempt has reported, or else the step that it has loaded.
+
+        Without either, returns the last known step, which is an earlier attempt's and may be higher or lower.
+        """
         progress = self.progress.of(replica)
         loaded = self._supervisor.state.replicas[replica].loaded
         has_reported = "first_step" in progress.step_facts

@@ -200,13 +200,18 @@ def _save_is_open(now: float, state: RunState, save: saves.PendingSave, policy: 
 
 
 def _is_still_saving(replica: Replica, state: RunState, save: saves.PendingSave) -> bool:
-    """An exception leaves the phase as it is, also for the next request. After one, only a reported write counts."""
+    """Returns whether the replica is still working on a checkpoint.
+
+    An exception leaves the phase as it is, also for the next request. So after a failed write, only a reported write
+    counts.
+    """
     if any(part.error for part in save.parts_of(replica.id)):
         return False
     return state.is_writing(replica) if replica.id in state.writes.failed else state.is_saving(replica)
 
 
 def _close_save(now: float, state: RunState, save: saves.PendingSave) -> EndSave | RepeatSave:
+    """Ends a checkpoint request, or repeats it if its writer was lost and time remains."""
     is_for_move = state.moves.current is not None and state.moves.current.id == save.id
     is_needed = state.uses_torchft and not state.training_is_finished and not is_for_move
     may_repeat = now < save.due and save.repeats < saves.MAX_REPEATS

@@ -121,8 +121,10 @@ def is_behind(replica: Replica, attempt: int) -> bool:
 
 
 def ranks_taken_over(replica: Replica, event: Event) -> Replica:
-    """Adopts an attempt that the previous controller started but crashed before logging. The agents then resend their
-    messages. The field `meet` is the rendezvous address."""
+    """Adopts an attempt that the previous controller started but crashed before logging.
+
+    The agents then resend their messages. The field `meet` is the rendezvous address.
+    """
     if not is_behind(replica, int(event.data["attempt"])):
         return replica
     address, port = event.data["meet"]

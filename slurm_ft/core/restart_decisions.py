@@ -76,8 +76,10 @@ def due(replica: Replica, policy: Policy) -> float:
 
 
 def _clearing_deadline(replica: Replica, policy: Policy) -> float:
-    """Returns when to give up on an in-place restart. When a just-in-time checkpoint is complete, an agent may still be
-    waiting for a rank that has stalled."""
+    """Returns when to give up on an in-place restart.
+
+    When a just-in-time checkpoint is complete, an agent may still be waiting for a rank that has stalled.
+    """
     since = replica.since
     if replica.jit.since and replica.jit.attempt == replica.attempt:
         since = max(since, replica.jit.since + policy.jit_timeout)

@@ -101,8 +101,11 @@ def _run_started(_: RunState, event: Event) -> RunState:
 
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
-    """Applies a stop request. The first one wins, except that a user's stop overrides one that would requeue the
-    job, and a preemption explains a stop that a signal has begun."""
+    """Applies a stop request.
+
+    The first request wins, except that a user's stop overrides a stop that would requeue the job, and a preemption
+    explains a stop that a signal has begun.
+    """
     data = event.data
     save = state.save
     if save and "within" in data:
@@ -303,7 +306,7 @@ def _transition(state: RunState, before: Replica, event: Event) -> RunState:
 
 
 def _track_completion(state: RunState, replica: Replica, event: Event) -> RunState:
-    """Tells ranks that have finished the training from those that exit with code 0 because the run is stopping."""
+    """Records whether a replica has finished the training, or exits with code 0 only because the run is stopping."""
     was_asked_to_stop = state.stop and state.save and state.save.asked(replica.id, replica.attempt)
     is_preempted = state.stop_reason is Reason.PREEMPTED  # Slurm's own SIGTERM may have reached the rank
     if event.kind is Kind.RANK_DONE and (was_asked_to_stop or is_preempted):
@@ -365,8 +368,10 @@ def _phase(state: RunState, replica: Replica, event: Event) -> RunState:
 
 
 def _ranks_leaving_phase(replica: Replica, rank: int) -> set[int]:
-    """Returns the ranks whose phase ends when `rank` exits with code 0. A node's first rank reports the phase for the
-    whole node, so its phase lasts until the node's last rank exits."""
+    """Returns the ranks whose phase ends when `rank` exits with code 0.
+
+    A node's first rank reports the phase for the whole node, so its phase lasts until the node's last rank exits.
+    """
     first = rank - rank % replica.ranks_per_host
     still_running = set(range(first, first + replica.ranks_per_host)) - replica.done_ranks - {rank}
     return {rank} - {first} if still_running else {rank, first}

@@ -98,7 +98,7 @@ class Head:
         """The last signal passed on to the controller, or 0. A restarted controller gets it again."""
 
     async def run(self) -> int:
-        """Returns the run's exit code when it ends. Raises Deposed if another head takes over."""
+        """Supervises both children until the run ends, and returns its exit code. Raises Deposed after a takeover."""
         loop = asyncio.get_running_loop()
         for signum in SIGNALS:
             loop.add_signal_handler(signum, self._on_signal, signum)
@@ -127,7 +127,10 @@ class Head:
             self._forward(WARNING_SIGNAL)
 
     def _on_signal(self, signum: int) -> None:
-        """A warning signal that also means "stop", such as SIGTERM, counts as a warning only near the time limit."""
+        """Forwards a signal to the controller.
+
+        A warning signal that also means "stop", such as SIGTERM, counts as a warning only near the time limit.
+        """
         is_warning = signum == self._warning_signal and self._alarm.is_near
         self._forward(WARNING_SIGNAL if is_warning else signum)
 
@@ -135,16 +138,18 @@ class Head:
         self._stop_signal = signum
         self._controller.signal(signum)
 
-    def _check_lease(self) -> None:
+    def _raise_if_deposed(self) -> None:
         """Raises Deposed if another head has taken over."""
         with contextlib.suppress(OSError):
             if self._lease.deposed_by():
                 raise Deposed
 
     def _start_lighthouse(self) -> None:
-        """Clears the address file, then starts the Lighthouse. The old address may belong to another process or a
-        deposed head."""
-        self._check_lease()
+        """Clears the address file, then starts the Lighthouse. Raises Deposed if another head has taken over.
+
+        The old address may belong to another process or a deposed head.
+        """
+        self._raise_if_deposed()
         self._last_port = urlsplit(self._lighthouse_address).port or 0
         self._lighthouse_address = ""
         linked_files.write(self._paths.lighthouse, "")
@@ -155,12 +160,12 @@ class Head:
         deposed = False
         while not deposed:
             with contextlib.suppress(OSError):
-                deposed = await asyncio.to_thread(self._poll_lease)
+                deposed = await asyncio.to_thread(self._maintain_lease)
             await asyncio.sleep(DEPOSED_GRACE if deposed else RENEW)
         self._lighthouse.signal(signal.SIGTERM)
         self._controller.signal(signal.SIGKILL)
 
-    def _poll_lease(self) -> bool:
+    def _maintain_lease(self) -> bool:
         """Returns True if deposed, and otherwise keeps the lease alive until the controller does.
 
         Runs in a worker thread, because the run folder may stall.
@@ -253,17 +258,20 @@ class Head:
             await asyncio.sleep(self._controller.backoff)
 
     async def _store_held_states(self) -> None:
-        """The keepers' memory ends with the job. Raises Deposed, because the job must then go on."""
+        """Has the keepers write their states to storage, because their memory ends with the job.
+
+        Raises Deposed if another head has taken over meanwhile, because the job must then go on.
+        """
         renewals = LeaseHolder(self._lease).keep_renewed(lambda: True, lambda: None)
         self._tasks.append(asyncio.ensure_future(renewals))
         await asyncio.to_thread(store_held_states, self._paths, self._policy)
-        self._check_lease()
+        self._raise_if_deposed()
 
     async def _start_controller(self, is_restart: bool) -> None:
         """Starts the controller. A restart is retried for as long as the run folder is unavailable."""
         while True:
             try:
-                self._check_lease()
+                self._raise_if_deposed()
                 self._controller.start()
                 return
             except OSError as error:

@@ -121,7 +121,10 @@ def supervise_run(
 
 
 def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
-    """Makes the run folder that of this job. Raises UsageError or RunFolderError."""
+    """Acquires the lease, installs this job's spec, and deletes outdated requests. Returns the lease.
+
+    Raises UsageError or RunFolderError.
+    """
     try:
         lease = retry(_acquire, paths, spec, location)
         retry(install_spec, paths, spec)
@@ -161,7 +164,10 @@ def run_head(
     warning_signal: int = 0,
     slack: float = 0.0,
 ) -> int:
-    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
+    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over.
+
+    After a success, deletes the run's just-in-time checkpoints, except in a mesh.
+    """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
     code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
@@ -224,7 +230,10 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec) -> int:
 
 
 def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:
-    """A request outlives a job that is cancelled before it starts. One that names no job is meant for any."""
+    """Deletes a stop request that names only other jobs.
+
+    A request outlives a job that is cancelled before it starts. A request that names no job is meant for any job.
+    """
     with contextlib.suppress(OSError):
         meant_for = {job.partition("_")[0] for job in paths.stop.read_text(errors="replace").split()}
         names_jobs = bool(meant_for) and all(job.isdecimal() for job in meant_for)

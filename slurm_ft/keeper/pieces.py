@@ -60,7 +60,7 @@ class SnapshotPiece(NamedTuple):
         return self.entry.bytes
 
     def chunks(self) -> Iterator[bytes]:
-        """Raises SnapshotOverwritten if a rank has reused the buffer."""
+        """Yields the snapshot's bytes. Raises SnapshotOverwritten if a rank has reused the buffer."""
         file = SnapshotFile(self.entry.descriptors[0])
         for offset in range(0, file.size, CHUNK_BYTES):
             chunk = os.pread(file.descriptor, CHUNK_BYTES, offset)
@@ -88,18 +88,18 @@ class PieceStore:
         self._forgotten: set[Key] = set()  # snapshots belong to their ranks, so they can only be hidden
 
     def admit(self, manifest: Manifest, part: str, size: int) -> bool:
-        """Returns whether the node has `size` bytes for a part of a checkpoint.
+        """Returns whether the node has `size` bytes for a part of a checkpoint. May drop older checkpoints for it.
 
-        All ranks get the answer that the first one got, because they are filling that memory meanwhile.
+        All ranks get the answer that the first rank got, because they are filling that memory meanwhile.
         """
         key = manifest.training, f"{manifest.name}/{part}"
         with self._lock:
             if key not in self._admitted:
-                self._admitted[key] = size <= available_memory() or self._make_room(manifest, size)
+                self._admitted[key] = size <= available_memory() or self._drop_older_to_fit(manifest, size)
             return self._admitted[key]
 
-    def _make_room(self, manifest: Manifest, size: int) -> bool:
-        """Drops the training's checkpoints of earlier steps if the new one then fits."""
+    def _drop_older_to_fit(self, manifest: Manifest, size: int) -> bool:
+        """Drops the training's earlier checkpoints if the new checkpoint then fits. Returns whether it fits."""
         older = [each for each in self._manifests.values() if each.training == manifest.training]
         older = [each for each in older if each.step < manifest.step]
         folders = {folder for each in older for folder in each.folders} - set(manifest.folders)
@@ -120,7 +120,7 @@ class PieceStore:
         return (training, name) in self._pieces
 
     def get(self, training: str, names: Collection[str]) -> list[Piece | SnapshotPiece]:
-        """Raises KeeperRefused if a piece is missing."""
+        """Returns the named pieces of a training. Raises KeeperRefused if a piece is missing."""
         with self._lock:
             known: dict[Key, Piece | SnapshotPiece] = dict(self._pieces)
         if any((training, name) not in known for name in names):
@@ -143,6 +143,7 @@ class PieceStore:
         return Inventory(list(manifests.values()), pieces)
 
     def forget(self, training: str, folders: Collection[str]) -> None:
+        """Drops the pieces in these folders, and hides the snapshots that belong there."""
         with self._lock:
             self._forgotten |= {(training, folder) for folder in folders}
             self._drop(training, folders)

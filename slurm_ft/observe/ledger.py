@@ -84,7 +84,10 @@ class Attempt:
         self.votes.append(vote)
 
     def up_since(self, uses_torchft: bool) -> float | None:
-        """Returns when its downtime has ended. Steps before its first commit count only if that has kept them."""
+        """Returns when the attempt's downtime has ended, or None.
+
+        Steps before its first commit count only if that commit has kept them.
+        """
         vote = next((vote for vote in self.votes if vote.commits.committed), None)
         if vote is None:
             return None if uses_torchft and self.number > 1 else self.first
@@ -250,7 +253,7 @@ class Ledger:
             session.resume_notes.append(notes.text_of(event))
         votes: Sequence[Vote] = ()
         if event.kind is Kind.COMMITS:
-            votes = self._commits(session, event)
+            votes = self._record_commits(session, event)
         elif event.replica in range(len(self.state.replicas)):
             votes = self._record_replica(session, before, event)
         elif event.kind is Kind.NOTE:
@@ -259,15 +262,16 @@ class Ledger:
         if votes or event.kind in (Kind.PROGRESS, Kind.BATCHES, Kind.RUN_ENDED):
             self.counter.most_tokens = max(self.counter.most_tokens, self.work.tokens)
 
-    def _commits(self, session: SessionLedger, event: Event) -> list[Vote]:
+    def _record_commits(self, session: SessionLedger, event: Event) -> list[Vote]:
         """Records a COMMITS event, which summarizes many sync steps of many replicas."""
         self.training.replay(event)
         votes = [Vote(replicas, commits) for replicas, commits in from_record(event)]
         for vote in votes:
-            self._vote(session, vote, list(filter(None, map(session.running.get, vote.replicas))))
+            self._record_vote(session, vote, list(filter(None, map(session.running.get, vote.replicas))))
         return votes
 
-    def _vote(self, session: SessionLedger, vote: Vote, attempts: Sequence[Attempt]) -> None:
+    def _record_vote(self, session: SessionLedger, vote: Vote, attempts: Sequence[Attempt]) -> None:
+        """Adds a vote to the attempts that took part in it, and counts its work if it has committed."""
         for attempt in attempts:
             attempt.record_vote(vote)
         if vote.commits.tokens:
@@ -294,7 +298,7 @@ class Ledger:
         data = event.data
         kind = event.kind
         self.training.replay(event)
-        attempt = self._attempt(session, event)
+        attempt = self._find_or_add_attempt(session, event)
         if kind is Kind.PROGRESSED and attempt:
             attempt.record_progress(occurred_at(event))
             previous = self._previous(attempt)
@@ -327,11 +331,11 @@ class Ledger:
             if (step := get_int(data, "skipped_step")) is not None:
                 self.counter.rejected[step] = session.replicas
         elif kind is Kind.COMMIT:
-            return [self._commit(session, attempt, event)]
+            return [self._record_commit(session, attempt, event)]
         self._end_attempt(session, before, event)
         return ()
 
-    def _attempt(self, session: SessionLedger, event: Event) -> Attempt | None:
+    def _find_or_add_attempt(self, session: SessionLedger, event: Event) -> Attempt | None:
         """Returns the attempt that an event refers to, creating it on RANKS_STARTED."""
         assert event.replica is not None
         number = get_int(event.data, "attempt")
@@ -343,14 +347,14 @@ class Ledger:
             session.attempts[key] = session.running[event.replica] = attempt
         return session.attempts.get(key)
 
-    def _commit(self, session: SessionLedger, attempt: Attempt | None, event: Event) -> Vote:
+    def _record_commit(self, session: SessionLedger, attempt: Attempt | None, event: Event) -> Vote:
         assert event.replica is not None
         commits = from_event(event)
         follows_heal = attempt is not None and not attempt.left_out.isdisjoint(attempt.votes[-1:])
         if follows_heal and self.counter.newest and commits.lost == self.counter.newest.lost + 1:
             commits = replace(commits, lost=commits.lost - 1)  # the jump to the donor's step was no training step
         vote = Vote((event.replica,), commits, event.data.get("again") is True)
-        self._vote(session, vote, [attempt] if attempt else [])
+        self._record_vote(session, vote, [attempt] if attempt else [])
         return vote
 
     def _end_attempt(self, session: SessionLedger, before: RunState, event: Event) -> None:

@@ -262,7 +262,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += transfers.lines(report.transfers)
     output += jit.lines(report.jit_checkpoints, has_several)
     output += filter(None, [_goodput_line(report), *_time_lines(report)])
-    if report.skipped and (report.skipped.failed or (report.skipped.absent and not report.training.has_failed)):
+    is_absent_without_failure = report.skipped and report.skipped.absent and not report.training.has_failed
+    if report.skipped and (report.skipped.failed or is_absent_without_failure):
         output.append(report.skipped.describe())
     if protection := training.protection_lines(report.training):
         output += ["", *protection]
@@ -297,9 +298,7 @@ def incident_lines(incident: Incident, survivors: bool, has_several: bool = True
     source = incident.source and f"state from: {incident.source_description}"
     details = filter(None, (story.cause(incident), story.consequence(incident), source))
     state = [f"      {text.clean(detail)}" for detail in details]
-    if incident.replica == VOTES or incident.cause == COMM_ABORT:
-        return [line, *state]
-    if not survivors:
+    if incident.replica == VOTES or incident.cause == COMM_ABORT or not survivors:
         return [line, *state]
     lost = f"; survivors lost up to {text.plural(incident.lost, 'training step')} each" if incident.lost else ""
     activity = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"

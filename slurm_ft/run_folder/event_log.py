@@ -147,7 +147,7 @@ class Follower:
 
     def stream(self) -> Iterator[Event]:
         """Yields the events added since the last read, with only one chunk in memory at a time."""
-        while lines := self._lines():
+        while lines := self._consume_lines():
             for line in lines:
                 event = Event.from_line(line.decode("utf-8", errors="replace"))
                 if event is None:
@@ -155,7 +155,8 @@ class Follower:
                 elif self._fence.admits(event):
                     yield event
 
-    def _lines(self) -> list[bytes]:
+    def _consume_lines(self) -> list[bytes]:
+        """Returns the next chunk of complete lines, and advances `position` past them."""
         try:
             with open(refreshed(self._path), "rb") as file:
                 file.seek(self.position)

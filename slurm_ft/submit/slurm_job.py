@@ -135,7 +135,7 @@ def submit(request: JobRequest) -> SubmittedJob:
 def submit_callable(
     request: JobRequest, main: Callable[[], object], module: str = JOB_ENTRY
 ) -> tuple[SubmittedJob, Any]:
-    """Like `submit`, for a job that calls `main` once, in its batch step. Also returns submitit's Job."""
+    """Submits a job that calls `main` once, in its batch step. Returns the same as `submit`, and submitit's Job."""
     import submitit
     from submitit.slurm.slurm import SlurmExecutor
 
@@ -324,6 +324,8 @@ def options_of(request: JobRequest) -> dict[str, str]:
 
 
 def avoiding_bad_nodes(request: JobRequest) -> JobRequest:
+    """Returns the request with the sbatch options that exclude known bad nodes, if any apply."""
+
     def with_options(more: tuple[str, ...]) -> JobRequest:
         return replace(request, options=request.options + more)
 

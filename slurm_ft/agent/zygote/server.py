@@ -45,8 +45,11 @@ def _load(name: str, path: str) -> ModuleType:
     return module
 
 
-def _preload(agent: socket.socket, preloader: ModuleType, mode: str) -> None:
-    """Runs the steps in the agent's first packet. They may hold secrets, so they are not on the command line."""
+def _preload_or_reexec(agent: socket.socket, preloader: ModuleType, mode: str) -> None:
+    """Runs the import steps in the agent's first packet. After an unsafe import, execs the zygote again without it.
+
+    The steps may hold secrets, so they are not on the command line.
+    """
     environment = dict(os.environ)
     packet = agent.recv(PACKET_BYTES, socket.MSG_PEEK)  # another try needs it again
     try:
@@ -86,7 +89,7 @@ class _Zygote:
             if self._wakeup_reader.fileno() in ready:
                 with contextlib.suppress(BlockingIOError):
                     self._wakeup_reader.recv(4096)
-                self._reap()
+                self._kill_groups_and_reap()
             if self._agent.fileno() in ready:
                 packet, descriptors, _, _ = socket.recv_fds(self._agent, PACKET_BYTES, 1)
                 if not packet:
@@ -121,7 +124,8 @@ class _Zygote:
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return True
 
-    def _reap(self) -> None:
+    def _kill_groups_and_reap(self) -> None:
+        """Kills the process group of each rank that has exited, reaps the rank, and reports its exit to the agent."""
         for pid, rank in list(self._ranks.items()):
             if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 continue
@@ -138,7 +142,7 @@ class _Zygote:
         """Reaps orphaned processes, which the zygote inherits when it is PID 1 of a container."""
         with contextlib.suppress(ChildProcessError):
             while (child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-                if child.si_pid in self._ranks:  # a rank that has just exited: leave it to the next _reap
+                if child.si_pid in self._ranks:  # a rank that has just exited: leave it to `_kill_groups_and_reap`
                     os.kill(1, signal.SIGCHLD)
                     return
                 os.waitpid(child.si_pid, 0)
@@ -187,7 +191,7 @@ def _serve_stand_ins(agent: socket.socket, bootstrap: ModuleType, preloader: Mod
     """Runs the zygote of a process behind a wrapper (behind_wrapper.py), and that process's program in each child."""
     environment = dict(os.environ)
     program_path = sys.path[0]
-    _preload(agent, preloader, mode)
+    _preload_or_reexec(agent, preloader, mode)
     takeover = importlib.import_module("slurm_ft.agent.zygote.behind_wrapper").Takeover
     library_path = [entry for entry in sys.path if entry != program_path]
     request = takeover(agent, environment, preloader.variables_read).serve(environment["SLURM_FT_ZYGOTE"], library_path)
@@ -219,7 +223,7 @@ def main() -> None:
     if "SLURM_FT_ZYGOTE" in os.environ:
         _serve_stand_ins(agent, bootstrap, preloader, mode)
         return
-    _preload(agent, preloader, mode)
+    _preload_or_reexec(agent, preloader, mode)
     request = _Zygote(agent).serve()
     if request is not None:
         _set_up_rank(request)

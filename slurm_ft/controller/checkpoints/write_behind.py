@@ -89,11 +89,11 @@ class WriteBehind:
 
     @property
     def is_needed(self) -> bool:
-        """A torchft replica gets its state from its peers, or from an ordinary checkpoint."""
+        """Whether the keepers' states matter. A torchft replica restores from its peers or an ordinary checkpoint."""
         return self._keepers.are_running and not self._supervisor.state.uses_torchft
 
     def request(self) -> None:
-        """Has the keepers asked for what they hold."""
+        """Schedules a survey, which asks the keepers what they hold."""
         self._requested_at = time.monotonic()
         self._wanted.set()
 
@@ -117,14 +117,20 @@ class WriteBehind:
         self._supervisor.record(Kind.JIT_ENDED, manifest.replica, **data)
 
     def _record_stored(self, manifest: Manifest) -> None:
-        """Unlike JIT_ENDED, this event says nothing of the ranks, which may be writing their next checkpoint."""
+        """Records JIT_STORED for a state that has reached storage.
+
+        Unlike JIT_ENDED, this event says nothing of the ranks, which may be writing their next checkpoint.
+        """
         data = JitEnded(complete=True, attempt=manifest.attempt, step=manifest.step, bytes=manifest.size)
         if self._lacks_last_steps(manifest):
             data["last_snapshot"] = True
         self._supervisor.record(Kind.JIT_STORED, manifest.replica, **data)
 
     async def _confirm_held(self) -> None:
-        """Ranks may have written to storage themselves, and a write may have ended before they have reported."""
+        """Records as stored the checkpoints that the log shows only in memory, but that storage has.
+
+        Ranks may have written to storage themselves, and a write may have ended before they have reported.
+        """
         if not self.index.held:
             return
         for manifest in await self.thread.do(self.list_stored):
@@ -164,7 +170,7 @@ class WriteBehind:
             self.request()
 
     def forget_failed_writes(self) -> None:
-        """Lets the next survey try them again."""
+        """Discards the failed writes, so that the next survey tries them again. Keeps them once the run is ending."""
         self.writes = {key: write for key, write in self.writes.items() if self.is_last_chance or not write.error}
 
     def _report(self, write: Write) -> None:
@@ -213,18 +219,25 @@ class WriteBehind:
             return None
         self._awaited = {manifest.replica for manifest in found.stored if not manifest.is_sharded}
         for manifest in found.unstored:
-            self._start(manifest, found, situation)
+            self._start_or_replace_write(manifest, found, situation)
         return found
 
     def _must_not_replace(self, write: Write) -> bool:
-        """When time is short, an older snapshot that gets stored is worth more than a newer one that might not."""
+        """Returns whether a write must stay, although the keepers have another state of its training.
+
+        When time is short, an older snapshot that gets stored is worth more than a newer one that might not.
+        """
         if not self._is_hurried or not write.manifest.is_sharded:
             return False
         replica = self._supervisor.state.replicas[write.manifest.replica]
         has_successors = replica.state in HAS_RANKS and replica.attempt == write.manifest.attempt
         return write.is_running or has_successors
 
-    def _start(self, manifest: Manifest, found: Survey, situation: RunSituation) -> None:
+    def _start_or_replace_write(self, manifest: Manifest, found: Survey, situation: RunSituation) -> None:
+        """Starts to write a state, and cancels the training's write of another state unless that must stay.
+
+        A write of the same state is repeated only when the run is ending.
+        """
         previous = self.writes.get(manifest.training)
         if previous is not None and previous.manifest.name == manifest.name:
             if previous.is_running or not self.is_last_chance:

@@ -92,7 +92,7 @@ class SrunLauncher(Launcher):
         launch_timeout: float = math.inf,
         environ: Mapping[str, str] | None = None,
     ) -> None:
-        """`environ` is the job's environment, for `launch` in a process outside of the job."""
+        """Creates the launcher. `environ` is the job's environment, for `launch` in a process outside of the job."""
         super().__init__()
         self._environ = environ
         self.allocation = allocation
@@ -212,7 +212,7 @@ class SrunStep(CoupledStep):
         coupled: bool = False,
         throttled_timeout: float = math.inf,
     ) -> None:
-        """If `coupled`, the failure of one task ends the others.
+        """Tracks the job step of an srun client. If `coupled`, the failure of one task ends the others.
 
         If Slurm's rate limit keeps the job step from being created for `throttled_timeout` seconds, it ends as
         unanswered. It is then launched again, and neither its nodes nor its restart budget are charged.
@@ -241,13 +241,13 @@ class SrunStep(CoupledStep):
     async def _wait_for_client(self) -> int | None:
         if not self._coupled:
             return await self._client.wait()
-        watch = asyncio.ensure_future(self._end_if_throttled())
+        watch = asyncio.ensure_future(self._kill_client_if_throttled())
         try:  # on SIGTERM, srun sends SIGKILL to its tasks
             return await self._wait_coupled(self.request, self._client, AGENT_DIED, signal.SIGTERM)
         finally:
             watch.cancel()
 
-    async def _end_if_throttled(self) -> None:
+    async def _kill_client_if_throttled(self) -> None:
         if math.isinf(self._throttled_timeout):
             return
         await asyncio.sleep(self._throttled_timeout)

@@ -86,7 +86,7 @@ def test_missing_or_overwritten_address_is_restored(paths: RunPaths, content: st
     subject._lighthouse_address = ADDRESS
     if content is not None:
         paths.lighthouse.write_text(content)
-    assert not subject._poll_lease()
+    assert not subject._maintain_lease()
     assert paths.lighthouse.read_text() == expected
 
 
@@ -229,12 +229,12 @@ def test_the_lease_is_renewed_until_the_controller_does_so_itself(paths: RunPath
     subject = new_head(paths)
     spawned(subject)
     for beat in (1, 2, 3):
-        assert not subject._poll_lease()
+        assert not subject._maintain_lease()
         assert read(paths.lease, 1).beat == beat
     controller_lease = Lease.share(paths.lease, 1)
     controller_lease.renew()
     for _ in range(2):
-        assert not subject._poll_lease()
+        assert not subject._maintain_lease()
         assert read(paths.lease, 1).beat == controller_lease.claim.beat
 
 
@@ -246,7 +246,7 @@ def test_head_distinguishes_controller_renewals_from_its_own(paths: RunPaths) ->
     controller_lease.renew()
     subject._lease.renew()  # races with the controller's first renewal
     for _ in range(2):
-        assert not subject._poll_lease()
+        assert not subject._maintain_lease()
         controller_lease.renew()
     assert subject._renewer is head.Renewer.CONTROLLER
 
@@ -257,7 +257,7 @@ def test_head_stops_renewing_if_the_controller_starts_too_slowly(
     monkeypatch.setattr(head, "CONTROLLER_START_TIMEOUT", -1.0)
     subject = new_head(paths)
     spawned(subject)
-    assert not subject._poll_lease()
+    assert not subject._maintain_lease()
     assert read(paths.lease, 1).beat == 0
 
 

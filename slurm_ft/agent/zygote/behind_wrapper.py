@@ -36,7 +36,7 @@ ROOM = "0" * 10
 """The zygote's value of those variables, which a child overwrites."""
 
 
-class Takeover:
+class WrappedZygote:
     """Serves the stand-ins of one program.
 
     Args:

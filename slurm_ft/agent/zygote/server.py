@@ -192,9 +192,9 @@ def _serve_stand_ins(agent: socket.socket, bootstrap: ModuleType, preloader: Mod
     environment = dict(os.environ)
     program_path = sys.path[0]
     _preload_or_reexec(agent, preloader, mode)
-    takeover = importlib.import_module("slurm_ft.agent.zygote.behind_wrapper").Takeover
+    zygote = importlib.import_module("slurm_ft.agent.zygote.behind_wrapper").WrappedZygote
     library_path = [entry for entry in sys.path if entry != program_path]
-    request = takeover(agent, environment, preloader.variables_read).serve(environment["SLURM_FT_ZYGOTE"], library_path)
+    request = zygote(agent, environment, preloader.variables_read).serve(environment["SLURM_FT_ZYGOTE"], library_path)
     if request is not None:
         preloader.reset_after_fork()
         bootstrap.continue_in_fork(request["entry"], request["arguments"], request["draws"])

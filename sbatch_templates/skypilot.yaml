@@ -41,12 +41,12 @@ run: |
   echo "sky cancel saves and stops this run. After a lost node or a crash of this task, use: slurm-ft stop $PWD/run"
 
   # `sky cancel` kills this job step, which the run would survive as a crash. So the run gets its own job step on this
-  # node, and is asked to stop when the process $1 of this one is gone.
+  # node, and is interrupted, as by Ctrl-C, when the process $1 of this job step is gone.
   train_until_cancelled() {
-    while sleep 1 && kill -0 $$; do
-      kill -0 "$1" || { touch run/stop && break; }
-    done &>/dev/null &
     export SLURM_JOB_NODELIST=$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%N)
+    while sleep 1 && kill -0 $$; do
+      kill -0 "$1" || { kill -INT $$; break; }
+    done &>/dev/null &
     train
   }
   exec srun --job-name=train --overlap --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME" --mem=0 --mpi=none \

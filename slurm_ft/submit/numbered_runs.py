@@ -79,7 +79,8 @@ class _Run:
 
     @property
     def was_stopped(self) -> bool:
-        return self._ledger.state.stop_reason is Reason.USER_STOP
+        """Whether the user has ended it, with `stop` or Ctrl-C."""
+        return self._ledger.state.stop_reason is Reason.USER_STOP or self.code == 128 + signal.SIGINT
 
     def is_same(self, spec: RunSpec) -> bool:
         return self.spec == with_recorded_layout(spec, self.paths)
@@ -117,7 +118,9 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str, is_named: bool = False)
         has_twin = any(run.is_same(spec) for run in runs)
         warning = f"after a requeue, this job could not tell its identical commands apart: {OWN_FOLDERS}"
         return _numbered(root, len(runs) + 1), warning if has_twin else ""
-    may_be_another = (chosen.is_reached and not (is_named and chosen.was_stopped)) if recognized else len(runs) > 1
+    may_be_another = len(runs) > 1
+    if recognized:
+        may_be_another = chosen.is_reached and not (is_named and chosen.was_stopped)
     warning = f"this command continues the run in {chosen.paths.root}; if that is another training, {OWN_FOLDERS}"
     return chosen.paths, warning if may_be_another else ""
 

@@ -71,7 +71,7 @@ def test_task_saves_when_cancelled_resumes_and_saves_before_the_time_limit(sky: 
     first.terminate()  # `sky cancel` sends SIGTERM to srun, which kills its job step
     log, _ = first.communicate(timeout=STARTUP)
     assert f"slurm-ft stop {sky.run.run_folder}" in log and "warning" not in log, log
-    assert sky.run.until(Kind.RUN_ENDED).data["reason_code"] == "user_stop"
+    assert sky.run.until(Kind.RUN_ENDED).data["code"] == 130
     wait_until(lambda: list(sky.steps()) == ["batch"], STARTUP)
 
     second = sky.exec("sky-3")
@@ -81,4 +81,21 @@ def test_task_saves_when_cancelled_resumes_and_saves_before_the_time_limit(sky: 
     assert second.returncode == EXIT_TRY_AGAIN, log
     assert "resuming from the checkpoint" in log and "warning" not in log, log
     assert [event.data["complete"] for event in sky.run.events(Kind.SAVE_ENDED)] == [True, True]
-    assert not (sky.run.run_folder / "stop").exists()
+
+
+def test_cancel_reaches_the_run_of_a_corrected_command(sky: Sky, tmp_path: Path) -> None:
+    task = tmp_path / "task"
+    commands = task.read_text()
+    task.write_text(commands.replace("python train.py --steps 0", "true"))
+    log, _ = sky.exec("sky-2").communicate(timeout=STARTUP)
+    assert sky.run.events(Kind.RUN_ENDED), log
+
+    task.write_text(commands)
+    second = sky.exec("sky-3")
+    run = BatchRun(sky.run.run_folder.with_name("run.2"))
+    for replica in range(3):
+        run.until(Kind.PROGRESSED, replica)
+    second.terminate()
+    second.communicate(timeout=STARTUP)
+    assert run.until(Kind.SAVE_ENDED).data["complete"]
+    wait_until(lambda: list(sky.steps()) == ["batch"], STARTUP)

@@ -51,7 +51,7 @@ def kill(site: Site) -> str:
 def cancel(site: Site) -> str:
     began = time.time()
     site.sky("cancel", "--yes", "--all", CLUSTER)
-    ended = _until_end(began, 128 + signal.SIGTERM)
+    ended = _until_end(began, 128 + signal.SIGINT)
     _wait(lambda: "sft-" not in site.call("squeue", "--steps"), "the end of the run's job steps")
     return f"saved step {_saved_step(began)}, and ended {ended.t - began:.0f} s after the command began"
 

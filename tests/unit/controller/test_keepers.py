@@ -22,9 +22,8 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
 from slurm_ft.keeper.remote import Holdings
-from slurm_ft.launch.base import KeeperStepRequest
+from slurm_ft.launch.base import JobAllocation, KeeperStepRequest
 from slurm_ft.launch.local.launcher import LocalLauncher
-from slurm_ft.launch.slurm.srun import Allocation
 from slurm_ft.launch.slurm.srun_command import keeper_argv
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
@@ -39,7 +38,7 @@ PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e"
 
 def test_keeper_job_step_survives_a_node_failure() -> None:
     request = KeeperStepRequest(RunPaths("/runs/a run"), ("n1", "n2", "n4"), 1, 900.0)
-    argv = keeper_argv(request, Allocation("4711", cpus_per_host=72, gpus_per_host=8))
+    argv = keeper_argv(request, JobAllocation("4711", cpus_per_host=72, gpus_per_host=8))
     assert {"--job-name=sft-keeper-1", "--nodelist=n[1-2,4]", "--ntasks=3", "--mem=0", "--overlap"} <= set(argv)
     assert {"--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--gres=none", "--cpus-per-task=72"} <= set(argv)
     assert argv[-3:] == ["slurm_ft.keeper.server", "--run-dir=/runs/a run", "--orphan-timeout=900"]

@@ -19,8 +19,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.launch.base import StepRequest
-from slurm_ft.launch.slurm.srun import Allocation
+from slurm_ft.launch.base import JobAllocation, StepRequest
 from slurm_ft.launch.slurm.srun_command import step_argv, step_environment
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import tail
@@ -30,7 +29,7 @@ from slurm_ft.slurm.units import NoTime, read_time
 from tests.world import World
 
 QUICK = Policy(in_place=Budget(1, 600.0), step=Budget(2, 1800.0), backoff=0.0)
-STEP = step_argv(StepRequest(RunPaths("/r"), 3, 2, ("n1", "n2")), Allocation("7", 8))
+STEP = step_argv(StepRequest(RunPaths("/r"), 3, 2, ("n1", "n2")), JobAllocation("7", 8))
 
 
 def rank_context(**changes: object) -> RankContext:

@@ -8,14 +8,14 @@ import pytest
 
 from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch.base import KeeperStepRequest, StepRequest
+from slurm_ft.launch.base import JobAllocation, KeeperStepRequest, StepRequest
 from slurm_ft.launch.process import describe_exit
-from slurm_ft.launch.slurm.srun import Allocation, SrunLauncher
+from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import allocation_from, head_argv, keeper_argv, step_argv, step_environment
 from slurm_ft.run_folder.paths import RunPaths
 
 REQUEST = StepRequest(RunPaths("/runs/my run (v2)"), 3, 2, ("node01", "node02", "node04"))
-ALLOCATION = Allocation("4711", cpus_per_host=72, gpus_per_host=8)
+ALLOCATION = JobAllocation("4711", cpus_per_host=72, gpus_per_host=8)
 
 GOLDEN = [
     "srun",
@@ -72,7 +72,7 @@ def test_the_command_line_of_a_step() -> None:
 
 
 def test_a_step_without_gpus_asks_for_none() -> None:
-    assert [arg for arg in step_argv(REQUEST, Allocation("4711", 72)) if "gpu" in arg] == []
+    assert [arg for arg in step_argv(REQUEST, JobAllocation("4711", 72)) if "gpu" in arg] == []
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_no_two_steps_of_a_job_have_the_same_name() -> None:
     ],
 )
 def test_step_requests_the_resources_of_the_smallest_node(environ: dict[str, str], cpus: int, gpus: int) -> None:
-    assert allocation_from({"SLURM_JOB_ID": "1", **environ}) == Allocation("1", cpus, gpus)
+    assert allocation_from({"SLURM_JOB_ID": "1", **environ}) == JobAllocation("1", cpus, gpus)
 
 
 def test_step_log_is_in_the_replica_directory() -> None:

@@ -15,19 +15,37 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from slurm_ft.core.protection_fields import Protection
 from slurm_ft.core.save_interval import SaveInterval, parse_interval
 
 
 @dataclass(frozen=True, order=True)
-class StateDescription(Protection):
-    """What a rank says of one training state.
+class StateDescription:
+    """What a rank says of one training state. Most fields are those of the rank's `Protection`.
 
     Attributes:
         world: The size of the rank's default process group, or 0 if slurm-ft could not attach to the rank.
         settled: The rank has trained for so long that no front end is still to come.
     """
 
+    jit: bool = False
+    live: bool = False
+    snapshots: bool = False
+    snapshot_steps: int = 0
+    snapshot_seconds: int = 0
+    one_copy: bool = False
+    skips_restore: bool = False
+    peers: bool = False
+    min_replicas: int = 1
+    local_steps: bool = False
+    resumes: bool = False
+    own_checkpoints: bool = False
+    own_interval: str = ""
+    unverified: bool = False
+    mismatch: str = ""
+    pattern: str = ""
+    reason: str = ""
+    remedy: str = ""
+    folder: str = ""
     world: int = 1
     settled: bool = False
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from slurm_ft.core.protection import Setup, StateDescription, assess
+from slurm_ft.train.runtime.monitors.protection import Protection
 
 TRAINER = StateDescription(jit=True, resumes=True, own_checkpoints=True, own_interval="500 steps")
 NO_SAVES = replace(TRAINER, own_checkpoints=False, own_interval="")
@@ -126,6 +127,8 @@ def test_one_model_is_stated_only_if_it_was_seen(worlds, setup, text):
 
 
 def test_description_reads_what_ranks_send():
+    assert set(vars(StateDescription())) == {*Protection._fields, "world", "settled"}
+    assert StateDescription.from_json(Protection()._asdict()) == StateDescription()
     assert StateDescription.from_json({"jit": "yes", "live": True, "later": 1}) == StateDescription(live=True)
 
 

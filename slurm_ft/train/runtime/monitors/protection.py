@@ -13,11 +13,9 @@ import sys
 import time
 import traceback
 from collections.abc import Hashable
-from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft import env
-from slurm_ft.core.protection_fields import Protection
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors import own_saves
@@ -33,6 +31,52 @@ WARM_UP_SECONDS = 120.0
 """Limits that warm-up if steps are slow. It counts from SETTLING_STEPS on, and so excludes compilation."""
 TUNERS = ("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")
 """Their trials precede the training."""
+
+
+class Protection(NamedTuple):
+    """What protects one training state. The field names are a wire format, which core/protection.py reads.
+
+    Attributes:
+        jit: The survivors of a failure write a just-in-time checkpoint.
+        live: The keeper holds the tensors.
+        snapshots: The keeper holds snapshots.
+        snapshot_steps: The most training steps between two snapshots, or 0 if that is not fixed.
+        snapshot_seconds: The longest time between two snapshots, if they are spaced by their cost.
+        one_copy: The snapshots do not reach another node, although the run keeps copies.
+        skips_restore: The script trains without having called `Kept.restore`, so it would load none of the above.
+        peers: A torchft Manager heals this rank from other replicas.
+        min_replicas: The fewest replicas with which that Manager commits.
+        local_steps: Replicas train on their own between sync steps, as with DiLoCo.
+        resumes: The program takes part in slurm-ft's checkpoints, and so is known to load them.
+        own_checkpoints: It writes checkpoints without being asked.
+        own_interval: How often it does, such as "500 steps", if that is known.
+        unverified: None of those checkpoints has matched `--checkpoints` or the preset yet.
+        mismatch: Why a restart would not continue from them, with the remedy.
+        pattern: A value for `--checkpoints` that matches what the script saves.
+        reason: Why a better protection is off.
+        remedy: What the user can do about that.
+        folder: In a pod, the framework's output directory, or else the working directory.
+    """
+
+    jit: bool = False
+    live: bool = False
+    snapshots: bool = False
+    snapshot_steps: int = 0
+    snapshot_seconds: int = 0
+    one_copy: bool = False
+    skips_restore: bool = False
+    peers: bool = False
+    min_replicas: int = 1
+    local_steps: bool = False
+    resumes: bool = False
+    own_checkpoints: bool = False
+    own_interval: str = ""
+    unverified: bool = False
+    mismatch: str = ""
+    pattern: str = ""
+    reason: str = ""
+    remedy: str = ""
+    folder: str = ""
 
 
 class Reporter:
@@ -106,7 +150,7 @@ class Reporter:
         if not is_due or channel is None:
             return
         common = self._common if self.has_front_end or not self._save else {"pattern": self._save.pattern}
-        states = [asdict(_located(Protection(**{**common, **own}))) for own in self._states.values() or [{}]]
+        states = [_located(Protection(**{**common, **own}))._asdict() for own in self._states.values() or [{}]]
         fields: rank_packets.Protection = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
@@ -123,8 +167,8 @@ def _located(state: Protection) -> Protection:
     """Makes the folder absolute. It is left out where it cannot end with a pod, so that descriptions stay equal."""
     with contextlib.suppress(OSError):  # the working directory has been deleted
         if env.IN_POD in os.environ and "://" not in state.folder:
-            return replace(state, folder=os.path.abspath(state.folder))
-    return replace(state, folder="")
+            return state._replace(folder=os.path.abspath(state.folder))
+    return state._replace(folder="")
 
 
 def is_called_by(modules: tuple[str, ...]) -> bool:

@@ -51,7 +51,7 @@ def test_output_that_could_not_be_copied_in_time_is_pointed_out(paths, tmp_path,
     log = tmp_path / "slurm-1.out"
     with open(log, "a") as file:
         settings = job_log.LogSettings("0/0", False, False, False, "", "")
-        copy = job_log._JobLog(paths, settings, job_log.Position(), os.dup(1), os.dup(file.fileno()), False)
+        copy = job_log._JobLog(paths, settings, job_log.OutputPosition(), os.dup(1), os.dup(file.fileno()), False)
     before = set(threading.enumerate())
     with copy.streaming():
         write(paths, "nobody reads this\n")

@@ -114,7 +114,7 @@ def test_it_does_not_hold_the_job_after_the_training(loop, step, monkeypatch):
 @pytest.mark.parametrize("loop", ["torchft", "diloco"])
 def test_only_writer_that_wakes_after_its_peer_has_finished_writes_the_result(loop):
     training = run(Delay(0, STEP, 200.0), loop=loop)
-    assert "after its peers have finished" in noted(training, Topic.WOKEN)[0].data["text"]
+    assert "after its peers have finished; warning" in noted(training, Topic.WOKEN)[0].data["text"]
     assert training.disk[training.final_path].step == SCRIPT.steps
 
 
@@ -129,6 +129,13 @@ def test_stop_saves_without_it():
     training = run(HANG, strikes=[Strike("stop", "is delayed")], steps=30)
     (ended,) = training.cluster.events(Kind.SAVE_ENDED, complete=True)
     assert ended.t - training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)[0].t < 5
+
+
+def test_stop_does_not_wait_for_a_replica_that_the_join_timeout_has_left_out():
+    training = run(HANG, strikes=[Strike("stop", "is delayed")], replicas=3, steps=200, step_seconds=0.5)
+    assert not noted(training, Topic.LEFT_OUT)
+    (ended,) = training.cluster.events(Kind.SAVE_ENDED, complete=True)
+    assert ended.t - training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)[0].t < 15
 
 
 def test_status_says_who_waits_for_whom():

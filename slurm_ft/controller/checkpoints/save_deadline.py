@@ -25,6 +25,7 @@ from slurm_ft.core.phases import AFTER_TRAINING
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME, PendingSave, outcome
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import Replica
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder import linked_files
@@ -141,7 +142,15 @@ class SaveDeadline:
         if not state.stop or state.awaited_snapshots or not self.estimate.is_whole(save.id):
             return False
         awaited = [replica for replica in state.replicas if save.awaits(replica.id) or state.is_writing(replica)]
-        return bool(awaited) and outcome(save, True).complete and all(map(self.training.progress.is_left_out, awaited))
+        return bool(awaited) and outcome(save, True).complete and all(self._is_left_out(each, save) for each in awaited)
+
+    def _is_left_out(self, replica: Replica, save: PendingSave) -> bool:
+        """Returns whether the peers train without the replica. A short join timeout does that without any note."""
+        state = self.stopper.supervisor.state
+        is_behind = any(peer.sync_steps > replica.sync_steps for peer in state.replicas)
+        has_had_time_to_report = self.clock() - save.answered_at > self.spec.policy.agent_timeout
+        is_stalled = is_behind and has_had_time_to_report and not state.is_writing(replica)
+        return is_stalled or self.training.progress.is_left_out(replica)
 
     def _end_of_stop(self, now: float) -> float:
         """Returns when the state must be in storage, or infinity if the run is not stopping or has no limit."""

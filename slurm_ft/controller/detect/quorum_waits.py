@@ -28,6 +28,7 @@ from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes, phases, vote_errors
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import FACTOR, HangDetector, is_finishing
+from slurm_ft.core.holders import may_finish_alone
 from slurm_ft.core.ranges import to_ranges
 from slurm_ft.core.spec import Lighthouse, Policy
 from slurm_ft.core.state import Replica
@@ -109,13 +110,22 @@ class QuorumWaits:
     def _on_woken(self, replica: Replica) -> None:
         text = f"replica {replica.id} makes progress again"
         if self._training.progress.is_left_out(replica):
-            is_too_late = self._supervisor.state.training_is_finished
-            text += " after its peers have finished" if is_too_late else ", and heals from its peers"
+            text += self._outlook(replica)
             text += (
                 '. If it has paused on purpose, call report_phase("eval") before such a '
                 'pause, and report_phase("train") after it. Its later pauses get the full join timeout'
             )
         self._supervisor.record(Kind.NOTE, replica.id, **notes.woken(text))
+
+    def _outlook(self, replica: Replica) -> str:
+        """Returns what follows for a replica that wakes after it was left out, as the end of a sentence."""
+        state = self._supervisor.state
+        have_all_left = all(peer.has_left for peer in state.replicas if peer.id != replica.id)
+        if not (state.training_is_finished or have_all_left):
+            return ", and heals from its peers"
+        if may_finish_alone(replica, state) and not state.writes.final_ids:
+            return " after its peers have finished; warning: if it trains on alone, its result lacks their last steps"
+        return " after its peers have finished"
 
     def on_sync_failed(self, report: SyncFailed, now: float) -> None:
         if vote_errors.TIMEOUT.search(report["error"]):

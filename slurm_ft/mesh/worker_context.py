@@ -117,7 +117,8 @@ class MeshView:
         """Creates a native communicator: with RCCL or NCCL on GPUs, and otherwise with the host library.
 
         This is a collective: all its processes must run it within the same sync call. When one of them is lost, the
-        others' collectives raise a `NativeError` at once. Call it again in all of them to get a new one.
+        others' collectives raise a `NativeError`. On GPUs, one that is running may instead end with wrong values, so
+        discard the results of a call that has failed in any process. Call it again in all of them to get a new one.
 
         Before you create the new communicator, abort any that you have derived with `split` or `shrink`. The library
         can notice a loss before the mesh does. A call that reaches the lost process before `ProcessMesh.generation` has

@@ -64,7 +64,9 @@ class Communicator:
     RCCL 2.27.7 behaves as follows, as tested without a GPU:
 
     - If a peer on another node is killed, the rank that receives from it gets `PeerLost`. A frozen peer, or a peer on
-      the same node that dies or aborts, causes only `TimedOut`.
+      the same node that dies, causes only `TimedOut`.
+    - By RCCL's source, a peer on the same node that aborts can make a running collective complete with wrong values.
+      After a failure in any rank, discard the last result in all ranks.
     - While a collective is stuck, `shrink` does not finish, and a new group on that GPU connects only after the abort.
       `comm.shrink([lost])` works on an idle communicator.
     - If a peer never joins, the setup occupies a CPU core until `abort` or `close`. Other groups work meanwhile.

@@ -7,8 +7,10 @@ import pytest
 pytest.importorskip("torchft")
 
 from slurm_ft.core.events import Kind
+from slurm_ft.train.replicas import survivors
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
+from tests.virtual.replicas.backends import Backend
 from tests.virtual.replicas.loops import LOOPS
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import Delay, Script
@@ -65,6 +67,26 @@ def test_a_joiner_whose_donor_dies_after_the_prefetch_does_not_train_on_the_torn
     cluster = run(loop, restart, Strike("kill node", "is being healed", host="node1"), replicas=2)
     assert cluster.attempts() == [3, 1]
     assert "TornStateError" in cluster.events(Kind.RANK_FAILED, 0, attempt=2)[0].data["traceback"]
+
+
+@pytest.mark.parametrize("collective", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("loop", LOOPS)
+def test_nobody_commits_what_the_kernel_of_an_aborted_peer_has_sent(loop, collective, monkeypatch):
+    """One member aborts just after it has launched an all-reduce. The cases cover each position in a sync step."""
+    allreduce = Backend.allreduce
+    aborted = []
+
+    def allreduce_and_abort(backend, *args):
+        work = allreduce(backend, *args)
+        if not aborted and backend._rank == 1 and backend._count == 9 + collective:
+            aborted.append(backend)
+            survivors.abort_all()
+        return work
+
+    monkeypatch.setattr(Backend, "runs_on", True)
+    monkeypatch.setattr(Backend, "allreduce", allreduce_and_abort)
+    cluster = run(loop, is_gloo=False, steps=8)
+    assert aborted and cluster.attempts() == [1, 1, 1]
 
 
 def test_a_slow_replica_and_a_joiner_that_miss_each_other_do_not_block_the_retry():

@@ -44,6 +44,7 @@ from slurm_ft.train.replicas.healing.catch_up.provider import Provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, fabric
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.quorum_client import QuorumClient
+from slurm_ft.train.replicas.reduction_check import check_reductions
 from slurm_ft.train.replicas.reductions import Reductions
 from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
@@ -188,6 +189,7 @@ class Manager(ManagerBase):
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
         self._votes_before_save = 0
+        self._unchecked_device: torch.device | None = None  # of the all-reduces since the last check
         self._timer = utilization.WorkTimer(_timestamp, _elapsed)
         seed = _replica_id_seed(os.environ)
         if seed:
@@ -496,6 +498,7 @@ class Manager(ManagerBase):
         In per-step training, a replica that is to move pauses here.
         """
         self._aborted_groups.clear()
+        self._unchecked_device = None
         if self.interval is None:
             self._pause_for_move()
         for part in (self._gradients, self._failed_syncs, self._watchdog):
@@ -561,7 +564,21 @@ class Manager(ManagerBase):
             self._weigh_in_place(args[0].detach())
         if self.checks_gradients and self.errored() is None:
             self._gradients.add(self.current_step(), *args, **kwargs)
+        self._unchecked_device = (args[0] if args else kwargs["tensor"]).device
         return super().allreduce(*args, **kwargs)
+
+    def _fail_step_if_peer_aborted(self) -> None:
+        """Fails the sync step if an abort may have left garbage in its all-reduces. With NCCL, this is a collective."""
+        device = self._unchecked_device
+        self._unchecked_device = None
+        group = self._view.process_group
+        may_hide_aborts = len(self.members) > 1 and survivors.is_nccl(group)
+        if device is None or not may_hide_aborts or self.errored() is not None:
+            return
+        try:
+            check_reductions(group, self.last_quorum, device)
+        except Exception as error:  # as in torchft's `allreduce`
+            self.report_error(error)
 
     def _sum(self, tensor: torch.Tensor) -> None:
         super().allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
@@ -616,6 +633,7 @@ class Manager(ManagerBase):
         if self.sync_step_state.fatal_error is not None:
             raise self.sync_step_state.fatal_error
         self._reject_nonfinite_gradients()
+        self._fail_step_if_peer_aborted()
 
         # torchft commits if the quorum has enough replicas, and no rank of this replica has recorded an error.
         # A quorum that lacks a replica may also need the controller's confirmation (fencing.py).

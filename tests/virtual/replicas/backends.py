@@ -2,6 +2,7 @@
 
 A member sends its part to one peer after the other, so a fault can leave an all-reduce finished in only some members.
 When a peer leaves, gloo raises an error. NCCL hangs until it is aborted, and then ends without a sum or an error.
+With `runs_on`, the collectives that an aborted member has launched also end in its peers, without a sum.
 
 Futures are written in Python, because a virtual thread must not block inside a callback from C++.
 """
@@ -22,10 +23,13 @@ RETRANSMIT_SECONDS = 0.5
 class Backend:
     """One member's end of a process group."""
 
+    runs_on = False  # as between GPUs that write to each other's memory
+
     def __init__(self, links, store, rank, size):
         self.links = links
         self.process = this_process()
         self.is_aborted = False
+        self.completed = 0
         self.wakers = []
         self._store = store
         self._rank = rank
@@ -46,6 +50,9 @@ class Backend:
     def abort(self):
         self.is_aborted = True
         self._wake_all()
+
+    def has_skipped(self, number):
+        return self.is_aborted and self.completed < number <= self._count
 
     def allreduce(self, tensors, options=None):
         (tensor,) = tensors
@@ -130,6 +137,8 @@ class Work:
             raise DistNetworkError("Connection closed by peer")
         if backend.is_aborted:
             return True
+        if backend.runs_on and any(end.has_skipped(self._number) for end in backend._ends.values()):
+            return True
         parts = backend.receive(self._number)
         if parts is None:
             return False
@@ -137,6 +146,7 @@ class Work:
             backend.process.kernel.fail(AssertionError(f"the members run different collectives: {parts}"))
             return False
         self._tensor.copy_(sum(parts[1:], parts[0]))
+        backend.completed = max(backend.completed, self._number)
         return True
 
     def wait(self, timeout=None):

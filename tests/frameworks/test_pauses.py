@@ -129,3 +129,18 @@ def test_max_time_spans_all_jobs_until_it_is_raised(script):
     start_job(script, has_succeeded=True)
     script.attempt(max_time={"days": 1})
     assert script.steps == list(range(2, 11))
+
+
+@for_scripts("lightning")
+@pytest.mark.parametrize("fails", [False, True])
+def test_checkpoint_that_the_script_passes_is_not_rotated_away(script, fails):
+    stop_in(script, STEP_END, 4)
+    script.attempt()
+    (passed,) = script.folder.glob("out/*.ckpt")
+    start_job(script, has_succeeded=True)
+    if fails:
+        script.actions[7] = kill
+        assert script.attempt() is None
+    script.attempt()
+    assert script.steps[-1] == 10
+    assert sorted(path.name for path in script.folder.glob("out/*.ckpt")) == [passed.name, "epoch=1-step=8.ckpt"]

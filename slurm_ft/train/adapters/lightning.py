@@ -69,7 +69,7 @@ def _fit(pl: Any, trainer: Any, module: Any, loader: Any, requested: Any, fit: C
     if protector is None:
         return fit(requested)
     _allow_own_config(pl, trainer, protector.training.entry)
-    adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, protector)
+    adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, protector, requested)
     with adapter.attached(checkpoint):
         return fit(checkpoint and checkpoint.path)
 
@@ -146,8 +146,9 @@ class LightningAdapter:
     The hooks call `begin`, `end_step` and `finish` earlier or later than a callback can, in order with their commits.
     """
 
-    def __init__(self, pl: Any, trainer: Any, protector: Protector) -> None:
+    def __init__(self, pl: Any, trainer: Any, protector: Protector, requested: Any) -> None:
         self._pl = pl
+        self._requested = str(requested or "")  # the script's own `ckpt_path`
         self._trainer = trainer
         self.protector = protector
         self.replay = LightningReplay(pl, trainer, self)
@@ -275,8 +276,11 @@ class LightningAdapter:
         """Follows the start of the protector."""
         self._has_begun = True
         self._loaded_path = str(self._trainer.ckpt_path or "") or None
-        if self._loaded_path and self.protector.checkpoints.has(os.path.abspath(self._loaded_path)):
-            patches.forget_checkpoint_path(self._trainer)
+        # Lightning must spare the file that the script has passed, but not one that only slurm-ft has chosen.
+        if os.path.exists(self._requested):
+            patches.set_resumed_path(self._trainer, self._requested)
+        elif self._loaded_path and self.protector.checkpoints.has(os.path.abspath(self._loaded_path)):
+            patches.set_resumed_path(self._trainer, None)
         patches.remember_last_save(self._trainer)
         self.step = self._trainer.global_step
         self._rewritten = self.protector.checkpoints.begun_since(self.step)

@@ -152,11 +152,11 @@ def ignoring_files(pl: Any, is_ignored: Callable[[str], bool]) -> contextlib.Abs
     )
 
 
-def forget_checkpoint_path(trainer: Any) -> None:
-    """ModelCheckpoint never deletes the checkpoint that training has resumed from, although it is one of its own."""
+def set_resumed_path(trainer: Any, path: str | None) -> None:
+    """Sets the checkpoint that training counts as having resumed from, which ModelCheckpoint never deletes."""
     connector = getattr(trainer, "_checkpoint_connector", None)
     if hasattr(connector, "_ckpt_path"):
-        assign(connector, "_ckpt_path", None)
+        assign(connector, "_ckpt_path", path)
 
 
 def reload(trainer: Any, path: str, with_optimizers: bool) -> None:

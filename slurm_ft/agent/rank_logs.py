@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from slurm_ft.util import storage
-from slurm_ft.util.coherence import publish
+from slurm_ft.util.coherence import open_for_writing, publish
 from slurm_ft.util.processes import raise_open_file_limit
 
 BUFFER_BYTES = 8 << 20
@@ -72,7 +72,7 @@ class LogFile:
     def _open(self) -> int:
         if self._descriptor is None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            self._descriptor = open_for_writing(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         return self._descriptor
 
     def _write(self) -> None:

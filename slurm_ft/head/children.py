@@ -12,6 +12,7 @@ from pathlib import Path
 
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.launch.process import WatchedProcess
+from slurm_ft.util.coherence import open_for_writing
 from slurm_ft.util.processes import die_with_parent
 
 MAX_CRASHES = 5
@@ -42,7 +43,7 @@ class Child:
         self.watched: WatchedProcess | None = None
 
     def start(self) -> None:
-        with open(self._log, "ab") as log, _blocked(SIGNALS):
+        with open(self._log, "ab", opener=open_for_writing) as log, _blocked(SIGNALS):
             process = subprocess.Popen(
                 self._argv(),
                 stdin=subprocess.DEVNULL,

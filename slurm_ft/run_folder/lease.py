@@ -24,7 +24,7 @@ from pathlib import Path
 
 from slurm_ft.errors import UsageError
 from slurm_ft.util import procfs
-from slurm_ft.util.coherence import clock_offset, current_stat, read_shared, refreshed
+from slurm_ft.util.coherence import clock_offset, current_stat, open_for_writing, read_shared, refreshed
 
 RENEW = 1.0
 """Seconds between renewals."""
@@ -217,7 +217,7 @@ class Lease:
         self._write(dataclasses.replace(self.claim, beat=self.claim.beat + 1, ended=code))
 
     def _write(self, claim: Claim) -> None:
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = open_for_writing(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.pwrite(descriptor, claim.to_bytes(), 0)
         finally:

@@ -30,7 +30,7 @@ from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util import secrets
-from slurm_ft.util.coherence import publish
+from slurm_ft.util.coherence import open_for_writing, publish
 from slurm_ft.util.files import read_json, write_json
 
 POLL_INTERVAL = 1.0
@@ -89,7 +89,7 @@ def append_to_job_log(paths: RunPaths, line: str) -> None:
     """Adds a line from a replacement head to the job log, if this node can open that."""
     with contextlib.suppress(OSError, RunFolderError, KeyError, TypeError):
         file = read_json(paths.job_log)["settings"]["events_file"]
-        with open(os.open(file, os.O_WRONLY | os.O_APPEND), "a") as log:
+        with open(open_for_writing(file, os.O_WRONLY | os.O_APPEND), "a") as log:
             print(line, file=log)
 
 
@@ -102,7 +102,7 @@ def _take_over(paths: RunPaths) -> _JobLog | None:
     with contextlib.ExitStack() as files:
         descriptors = []
         for file in (settings.output_file, settings.events_file):
-            descriptors.append(os.open(file, os.O_WRONLY | os.O_APPEND))
+            descriptors.append(open_for_writing(file, os.O_WRONLY | os.O_APPEND))
             files.callback(os.close, descriptors[-1])
         linked_files.write(paths.job_log_writer, secrets.token_hex(8))
         files.pop_all()

@@ -30,6 +30,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
 from slurm_ft.submit.slurm_job import Submitted
+from slurm_ft.util.coherence import open_for_writing
 from slurm_ft.util.files import read_json
 from slurm_ft.util.own_python import own_python
 
@@ -45,7 +46,7 @@ def start(spec: RunSpec, submission: Submitted) -> Submitted:
     clear_stop(paths)
     open_run(paths, spec)
     size = log_size(paths.events)
-    with open(paths.head_log, "ab") as log, tempfile.TemporaryFile("w+") as request:
+    with open(paths.head_log, "ab", opener=open_for_writing) as log, tempfile.TemporaryFile("w+") as request:
         json.dump(spec.to_json(), request)
         request.seek(0)
         log_offset = log.tell()

@@ -8,6 +8,8 @@
 5. With NFSv4, a node that opens a file for reading may get a delegation for it. If that node dies, nobody can change,
    replace or delete the file for 90 s. So a file that can change is read with `read_shared` or `open_shared`. That
    needs NFS 4.1. With 4.0, a successor has to write a new file, or to have called `reserve_for_writing` in time.
+6. After a failed write, each later `close` of that file on that node repeats the error, even in another job, until
+   somebody calls `fsync`. So a file that is written more than once is opened with `open_for_writing`.
 
 By Lustre's manual, its caches are coherent, so rules 2 and 3 are merely cautious there. It differs in two ways that
 nothing here makes up for: the writer's clock sets a file's times, and a dead node's locks block others until the
@@ -31,7 +33,20 @@ AnyPath = TypeVar("AnyPath", str, Path)
 
 def publish(descriptor: int) -> None:
     """Sends an open file's data to the server. Unlike fsync, this costs a local disk nothing. Raises OSError."""
-    os.close(os.dup(descriptor))
+    try:
+        os.close(os.dup(descriptor))
+    except OSError:
+        with contextlib.suppress(OSError):
+            os.fsync(descriptor)  # or the error would outlast its cause
+        raise
+
+
+def open_for_writing(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:
+    """Like `os.open`, but discards the error of an earlier write to the file. It can be the `opener` of `open`."""
+    descriptor = os.open(path, flags, mode)
+    with contextlib.suppress(OSError):
+        publish(descriptor)
+    return descriptor
 
 
 def refreshed(path: AnyPath) -> AnyPath:

@@ -13,7 +13,7 @@ from typing import Any
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.util import durable
-from slurm_ft.util.coherence import open_shared, read_shared, refreshed
+from slurm_ft.util.coherence import open_for_writing, open_shared, read_shared, refreshed
 from slurm_ft.util.storage import is_transient
 
 
@@ -45,7 +45,7 @@ def overwrite(path: Path, content: str) -> None:
     Unlike `write_atomic`, a reader may see a mix. Raises OSError if the file is missing or too short.
     """
     data = content.encode()
-    with contextlib.suppress(FileNotFoundError), open(path, "r+b") as file:
+    with contextlib.suppress(FileNotFoundError), open(path, "r+b", opener=open_for_writing) as file:
         size = os.fstat(file.fileno()).st_size
         if len(data) <= size:
             file.write(data.ljust(size))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.util import private
+from slurm_ft.util.coherence import open_for_writing
 
 
 def encode_lines(lines: Iterable[Mapping[str, Any]]) -> bytes:
@@ -20,10 +21,10 @@ def append_line(path: Path, /, **fields: Any) -> None:
     """Appends a line with a single write, so processes of one node can share the file. Creates missing folders."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
     try:
-        descriptor = os.open(path, flags, private.FILE_MODE)
+        descriptor = open_for_writing(path, flags, private.FILE_MODE)
     except FileNotFoundError:
         private.make_folder(path.parent)
-        descriptor = os.open(path, flags, private.FILE_MODE)
+        descriptor = open_for_writing(path, flags, private.FILE_MODE)
     try:
         os.write(descriptor, encode_lines([fields]))
     finally:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from slurm_ft.util import procfs
+from slurm_ft.util.coherence import open_for_writing
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -88,7 +89,7 @@ def open_log(path: Path) -> BinaryIO:
     starting."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        return open(path, "ab")
+        return open(path, "ab", opener=open_for_writing)
     except OSError:
         return open(os.devnull, "ab")
 

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from slurm_ft.util.coherence import publish
+from slurm_ft.util.coherence import open_for_writing, publish
 
 T = TypeVar("T")
 
@@ -85,7 +85,7 @@ def _protect(raw: Any) -> None:
             if not os.readlink(link).startswith(path):  # the program has redirected it
                 raise
         try:
-            with open(path, "ab") as file:
+            with open(path, "ab", opener=open_for_writing) as file:
                 os.dup2(file.fileno(), raw.fileno())
             return original(data)
         except OSError:
@@ -130,7 +130,7 @@ class LineFile:
 
     def _open(self) -> int:
         self.close()
-        self._descriptor = descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._descriptor = descriptor = open_for_writing(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
         size = os.fstat(descriptor).st_size
         offset = size if self._offset is None else min(size, self._offset)
         on_disk = os.pread(descriptor, size - offset, offset)

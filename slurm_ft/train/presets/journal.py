@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.util import private
-from slurm_ft.util.coherence import open_shared, read_shared, refreshed
+from slurm_ft.util.coherence import open_for_writing, open_shared, read_shared, refreshed
 from slurm_ft.util.debug_log import suppress_logged
 from slurm_ft.util.storage import retry
 
@@ -150,7 +150,8 @@ class Journal:
     def write(self, record: ProcessStart | ObservedCheckpoint) -> None:
         def append() -> None:
             private.make_folder(self.folder)
-            with open(os.open(self._file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, private.FILE_MODE), "wb") as file:
+            descriptor = open_for_writing(self._file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, private.FILE_MODE)
+            with open(descriptor, "wb") as file:
                 file.write(f"\n{json.dumps(asdict(record))}\n".encode())  # the first break ends a cut-off line
                 file.flush()
                 os.fsync(file.fileno())

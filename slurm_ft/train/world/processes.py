@@ -19,7 +19,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import Identity, Known, digest, recognize
-from slurm_ft.util.coherence import read_shared
+from slurm_ft.util.coherence import open_for_writing, read_shared
 from slurm_ft.util.storage import retry
 
 STORAGE_TIMEOUT = 60.0
@@ -113,7 +113,7 @@ class ProcessLog:
 
     def _append(self, line: str) -> None:
         os.makedirs(os.path.dirname(self._path), mode=0o700, exist_ok=True)
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        descriptor = open_for_writing(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             os.write(descriptor, f"\n{line}".encode())  # the line break ends a record that a crash has cut off
         finally:

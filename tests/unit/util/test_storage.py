@@ -1,5 +1,6 @@
 """Our files under the errors of NFS and Lustre."""
 
+import asyncio
 import errno
 import json
 import os
@@ -11,10 +12,13 @@ import pytest
 from slurm_ft.controller import requests
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.head import requeue
+from slurm_ft.head.children import Child
 from slurm_ft.run_folder.event_log import EventLog, read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
 from slurm_ft.util import coherence, storage
+from slurm_ft.util.json_lines import append_line
+from slurm_ft.util.processes import open_log
 
 EVENTS = [Event(float(number), Kind.NOTE, None, {"text": "x"}) for number in range(4)]
 
@@ -95,3 +99,55 @@ def test_a_broken_log_is_reopened(tmp_path, flag):
     with open(tmp_path / "log", "ab") as log:
         subprocess.run([sys.executable, flag, "-c", BROKEN_STDOUT, log.name], stdout=log, check=True)
     assert (tmp_path / "log").read_text() == "before\nafter\n"
+
+
+@pytest.fixture
+def old_errors(monkeypatch):
+    """Returns a set of paths. As on NFS, closing one of those files fails until `fsync` has reported its error."""
+    failed = set()
+    close = os.close
+
+    def path_of(descriptor):
+        return os.readlink(f"/proc/self/fd/{descriptor}")
+
+    def close_with_error(descriptor):
+        has_failed = path_of(descriptor) in failed
+        close(descriptor)
+        if has_failed:
+            raise OSError(errno.EACCES, "an earlier write has failed")
+
+    def fsync_with_error(descriptor):
+        if path_of(descriptor) in failed:
+            failed.remove(path_of(descriptor))
+            raise OSError(errno.EACCES, "an earlier write has failed")
+
+    monkeypatch.setattr(os, "close", close_with_error)
+    monkeypatch.setattr(os, "fsync", fsync_with_error)
+    return failed
+
+
+def test_failed_write_of_an_open_log_is_reported_only_once(tmp_path, old_errors):
+    file = storage.LineFile(tmp_path / "log")
+    old_errors.add(str(tmp_path / "log"))
+    file.pending = b"line\n"
+    with pytest.raises(PermissionError):
+        file.flush()
+    file.flush()
+    file.close()
+    assert (tmp_path / "log").read_text() == "line\n"
+
+
+def run_child(log):
+    async def run():
+        child = Child(lambda: ["true"], log)
+        child.start()
+        await child.wait()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("write", [run_child, append_line, lambda path: open_log(path).close()])
+def test_next_job_discards_the_error_of_an_earlier_write(tmp_path, old_errors, write):
+    old_errors.add(str(tmp_path / "log"))
+    write(tmp_path / "log")
+    assert not old_errors

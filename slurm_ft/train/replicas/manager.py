@@ -567,7 +567,7 @@ class Manager(ManagerBase):
         self._unchecked_device = (args[0] if args else kwargs["tensor"]).device
         return super().allreduce(*args, **kwargs)
 
-    def _fail_step_if_peer_aborted(self) -> None:
+    def fail_step_if_peer_aborted(self) -> None:
         """Fails the sync step if an abort may have left garbage in its all-reduces. With NCCL, this is a collective."""
         device = self._unchecked_device
         self._unchecked_device = None
@@ -633,7 +633,7 @@ class Manager(ManagerBase):
         if self.sync_step_state.fatal_error is not None:
             raise self.sync_step_state.fatal_error
         self._reject_nonfinite_gradients()
-        self._fail_step_if_peer_aborted()
+        self.fail_step_if_peer_aborted()
 
         # torchft commits if the quorum has enough replicas, and no rank of this replica has recorded an error.
         # A quorum that lacks a replica may also need the controller's confirmation (fencing.py).

@@ -107,7 +107,7 @@ class SyncManager(ft.Manager):
         lengths = torch.zeros(self.replicas, dtype=torch.int64, device=self._device)
         lengths[self.replica] = len(message)
         sizes = sum_across(self, lengths).tolist()
-        self._fail_step_if_peer_aborted()  # before garbage is taken for sizes
+        self.fail_step_if_peer_aborted()  # before garbage is taken for sizes
         if has_failed(self):
             return {}
         parts = gather_bytes(self, message, self.replica, sizes, self._device)

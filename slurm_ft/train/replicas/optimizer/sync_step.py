@@ -383,7 +383,7 @@ class SyncStep:
         work = self.manager.allreduce(total, reduce_op=torch.distributed.ReduceOp.SUM)
         self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
         work.wait()
-        self.manager._fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
+        self.manager.fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
         self._rows = [Row(*values) for values in rows.view(table.shape).tolist()]
         self._used = counts.tolist()

@@ -165,6 +165,7 @@ class Manager(ManagerBase):
     _watchdog: Watchdog | None = None
     _failed_syncs: FailedSyncs | None = None
     _guard: IntervalGuard | None = None
+    _unchecked_device: torch.device | None = None  # of the all-reduces since the last check
     _server = DeferredServer()
     _last_sync_state = SyncState()
 
@@ -189,7 +190,6 @@ class Manager(ManagerBase):
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
         self._votes_before_save = 0
-        self._unchecked_device: torch.device | None = None  # of the all-reduces since the last check
         self._timer = utilization.WorkTimer(_timestamp, _elapsed)
         seed = _replica_id_seed(os.environ)
         if seed:
@@ -570,10 +570,12 @@ class Manager(ManagerBase):
     def fail_step_if_peer_aborted(self) -> None:
         """Fails the sync step if an abort may have left garbage in its all-reduces. With NCCL, this is a collective."""
         device = self._unchecked_device
+        if device is None:
+            return
         self._unchecked_device = None
         group = self._view.process_group
         may_hide_aborts = len(self.members) > 1 and survivors.is_nccl(group)
-        if device is None or not may_hide_aborts or self.errored() is not None:
+        if not may_hide_aborts or self.errored() is not None:
             return
         try:
             check_reductions(group, self.last_quorum, device)

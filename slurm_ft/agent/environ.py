@@ -107,6 +107,9 @@ def _defaults(context: RankContext) -> dict[str, str]:
     if context.ranks_per_host > 1 or context.shares_machine:
         # As in torchrun: with more threads, ranks that share cores slow each other down.
         defaults["OMP_NUM_THREADS"] = "1"
+    if context.shares_machine:
+        # Every node has a LOCAL_RANK 0. NCCL and RCCL refuse two ranks on one GPU, unless their hosts differ.
+        defaults["NCCL_HOSTID"] = context.host
     if context.hooks:
         defaults |= _trackers(context)
         # torch does a reverse DNS lookup for each connection, at every quorum change. A lost query costs 5 s by

@@ -84,6 +84,7 @@ def _rank() -> Iterator[VariableRow]:
 
 RANK_DEFAULT_REASONS = {
     "HIP_SKIP_ABORT_ON_GPU_ERROR": "0: a fault of an AMD GPU aborts the rank and names its cause",
+    "NCCL_HOSTID": "the node's name with --cluster local, whose nodes share the machine's GPUs",
     "OMP_NUM_THREADS": "1 if several ranks share the node's cores",
     "PYTHONFAULTHANDLER": "1: a process that aborts prints its Python stacks",
     "PYTHONHASHSEED": "from the run's seed: sets keep their order in a restart",

@@ -52,6 +52,12 @@ def test_variables_match_the_registry() -> None:
     assert set(rank_environment({}, IN_SLURM, {})) == named | extra
 
 
+def test_nodes_on_one_machine_are_different_hosts_for_nccl():
+    context = replace(CONTEXT, host="local2", shares_machine=True)
+    assert rank_environment({}, context, {})["NCCL_HOSTID"] == "local2"
+    assert rank_environment({"NCCL_HOSTID": "mine"}, context, {})["NCCL_HOSTID"] == "mine"
+
+
 def test_huge_pages_stay_off_because_they_can_multiply_the_memory_of_small_tensors():
     assert rank_environment({}, IN_SLURM, {})["THP_MEM_ALLOC_ENABLE"] == "0"
 

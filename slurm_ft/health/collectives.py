@@ -146,18 +146,21 @@ def _run_rank(pipe: Connection, rank: int, count: int = 0, group: bytes = b"") -
 
 def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size: int = SIZE) -> list[AllReduceResult]:
     """Runs this rank's all-reduces: with all GPUs, then with each neighbor if the library can split communicators."""
-    with Communicator.create(library, group, rank, count, device=rank) as comm:
+    # Freeing memory waits for the GPU, so the communicator closes first: that aborts a stuck all-reduce.
+    with (
+        Memory.create(library, 2 * size, device=rank) as memory,
+        Communicator.create(library, group, rank, count, device=rank) as comm,
+    ):
         comm.wait(TIMEOUT)
-        with Memory.create(library, 2 * size, device=rank) as memory:
-            results = [measure_all_reduce(comm, memory, rank, range(count))]
-            for pairs in neighbor_rounds(count) if Feature.SPLIT in library.features else ():
-                colors = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
-                if pairs and (pair_comm := comm.split(colors.get(rank, -1), key=rank)):
-                    with pair_comm:
-                        pair_comm.wait(TIMEOUT)
-                        results.append(measure_all_reduce(pair_comm, memory, rank, pairs[colors[rank]]))
-                comm.wait(TIMEOUT)  # a GPU without a pair takes part in the split, too
-            return results
+        results = [measure_all_reduce(comm, memory, rank, range(count))]
+        for pairs in neighbor_rounds(count) if Feature.SPLIT in library.features else ():
+            colors = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
+            if pairs and (pair_comm := comm.split(colors.get(rank, -1), key=rank)):
+                with pair_comm:
+                    pair_comm.wait(TIMEOUT)
+                    results.append(measure_all_reduce(pair_comm, memory, rank, pairs[colors[rank]]))
+            comm.wait(TIMEOUT)  # a GPU without a pair takes part in the split, too
+        return results
 
 
 def measure_all_reduce(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:

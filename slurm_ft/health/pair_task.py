@@ -60,10 +60,12 @@ class PairTask:
         else:
             group = bytes.fromhex(self._invitation())
         rank = 0 if self._is_first else 1
-        with Communicator.create(library, group, rank, 2, device=self._gpu) as comm:
+        with (
+            Memory.create(library, 2 * SIZE, device=self._gpu) as memory,  # freed last, as in `run_all_reduces`
+            Communicator.create(library, group, rank, 2, device=self._gpu) as comm,
+        ):
             comm.wait(self._timeout)
-            with Memory.create(library, 2 * SIZE, device=self._gpu) as memory:
-                result = measure_all_reduce(comm, memory, rank, (0, 1))
+            result = measure_all_reduce(comm, memory, rank, (0, 1))
         if not result.correct:
             raise TransportError("the all-reduce produces wrong results")
         return result.seconds

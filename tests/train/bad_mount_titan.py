@@ -21,5 +21,7 @@ def fsync(descriptor, real=os.fsync):
 
 
 def config():
-    os.fsync = fsync
+    is_over = os.environ["MOUNT_FAULT"] == "error in the first attempt" and os.environ.get("SLURM_FT_ATTEMPT") != "1"
+    if not is_over:
+        os.fsync = fsync
     return narrow_llama.paced_debugmodel()

@@ -142,6 +142,18 @@ def test_a_peer_writes_the_final_model_if_a_mount_returns_errors(run: Run) -> No
     assert not list(run.paths.root.rglob(".draft*"))
 
 
+def test_a_failed_export_repeats_no_training(run: Run) -> None:
+    run.environment.update(MOUNT_FAULT="error in the first attempt", MOUNT_SUFFIXES=".distcp")
+    command = ("titan", "--config=bad_mount_titan:config", "--steps=6", "--sync-steps=3")
+    run.start("--replicas=1", "--ranks-per-node=2", command=command)
+    assert run.ended()[0] == 0
+    errors = [event.data["error"] for event in run.events(Kind.CHECKPOINT_ENDED) if "error" in event.data]
+    assert errors == ["rank 0: OSError: [Errno 5] Input/output error (in rank 1)"]
+    assert committed_steps(run, 0, attempt=1) == [3, 6]
+    assert committed_steps(run, 0, attempt=2) == []
+    assert (run.paths.root / "titan/final/step-6/.metadata").exists()
+
+
 def test_a_peer_writes_the_final_model_for_a_stop_if_the_export_hangs(run: Run) -> None:
     start_with_bad_mount(run, "hang", steps=6, suffixes=".distcp")
     run.wait_until(lambda: list(run.paths.root.glob("titan/final/.draft*/__1_*")))

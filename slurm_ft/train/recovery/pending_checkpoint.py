@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -116,4 +117,10 @@ class PendingCheckpoint:
 
 
 def describe(failure: BaseException) -> str:
+    """Returns the type and the message. torch's CheckpointException hides its cause behind a long traceback."""
+    dcp = sys.modules.get("torch.distributed.checkpoint.api")
+    if dcp is not None and isinstance(failure, dcp.CheckpointException) and failure.failures:
+        rank = min(failure.failures)
+        cause, _ = failure.failures[rank]
+        return f"{describe(cause)} (in rank {rank})"
     return f"{type(failure).__name__}: {failure}"

@@ -290,6 +290,7 @@ def diloco_half(role: str, folder: str) -> None:
     committed_it = Path(folder, "committed")
     tried = Path(folder, "tried")
     asks = Path(folder, "asks")
+    fetched = Path(folder, "fetched")
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
     manager = _manager("patched", state_dict=model.state_dict, load_state_dict=model.load_state_dict)
@@ -304,6 +305,13 @@ def diloco_half(role: str, folder: str) -> None:
             while not committed_it.exists():
                 time.sleep(0.01)
             manager.report_error(RuntimeError("a chunk of the dead one is missing"))
+        if role == "back":
+            fetched.touch()
+        # A vote withdraws the donor's state. A receiver that came later would wait until this short training is over,
+        # and no controller keeps it from training alone then.
+        is_donor = second and role == "fails" and manager.not_without and len(manager.members) > 1
+        while is_donor and not fetched.exists():
+            time.sleep(0.01)
         committed = bool(vote(*args, **kwargs))
         if second and role == "commits":
             assert committed, "it had all it needed"

@@ -13,6 +13,7 @@ from slurm_ft import Budget, Cluster, Policy, Run, env
 from slurm_ft.cli import cli
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, TrainingFinished, as_rank, context
+from slurm_ft.run_folder import event_log
 from slurm_ft.train import last_save, report
 from slurm_ft.train.replicas import fencing
 from slurm_ft.train.runtime import progress
@@ -245,7 +246,7 @@ def test_status_names_the_node_with_a_bad_gradient(allocation):
     mesh = allocation.processes(spares=2)
     mesh.call(report_bad_gradient).get(60).check()
     wait_until(lambda: "non-finite gradient" in command("status", str(mesh.folder)))
-    (event,) = [event for event in Run.attach(mesh.folder).events() if event.kind == "nonfinite"]
+    (event,) = [event for event in event_log.read(mesh.folder / "events.jsonl") if event.kind == "nonfinite"]
     assert (event.data["step"], event.data["host"]) == (7, allocation.hosts[0])
 
 

@@ -24,6 +24,7 @@ from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
+from slurm_ft.mesh import search_path
 from slurm_ft.mesh.actors.actor_runtime import ActorRuntime
 from slurm_ft.mesh.actors.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
 from slurm_ft.mesh.actors.run_files import RunFiles
@@ -465,7 +466,7 @@ def _worker_config(mesh_state: MeshState) -> dict[str, Any]:
         "labels": mesh_state.extent.labels,
         "sizes": mesh_state.extent.sizes,
         "per_host": mesh_state.per_host,
-        "sys_path": [path or os.getcwd() for path in sys.path],
+        "sys_path": search_path.describe(),
     }
 
 

@@ -22,6 +22,7 @@ from slurm_ft import env
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
+from slurm_ft.mesh import search_path
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.calls.runtime import Stopped
 from slurm_ft.mesh.lifetime import holder
@@ -85,8 +86,12 @@ class RunClient:
     is_repeatable: bool = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """Makes the job import `SlurmFTJob` before it unpickles the program's actors, which import Monarch."""
-        return {"_imported_first": sys.modules.get("slurm_ft.monarch.job"), **vars(self)}
+        """Prepares the job for the imports of `function`, which is unpickled after the first two entries."""
+        return {
+            "_search_path": search_path.AdoptedWhenUnpickled(),
+            "_imported_first": sys.modules.get("slurm_ft.monarch.job"),  # before the program's actors import Monarch
+            **vars(self),
+        }
 
     def __call__(self) -> Any:
         _replace_submitits_handlers(raise_stopped)

@@ -13,6 +13,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.mesh import search_path
 from slurm_ft.mesh.transport.framing import WorkerConnection
 from slurm_ft.node.rank_command import RELAY_SUFFIX
 from slurm_ft.train.runtime import progress
@@ -56,7 +57,7 @@ def main() -> None:
     from slurm_ft.mesh.worker import Worker
 
     del sys.argv[1:]
-    sys.path.extend(path for path in config["sys_path"] if path not in sys.path)
+    search_path.adopt(*config["sys_path"])
     progress.send("mesh_worker", state="waiting")
     try:
         Worker(config).run()

@@ -27,6 +27,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_FAILED, UsageError
+from slurm_ft.mesh import search_path
 from slurm_ft.mesh.calls.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
@@ -347,5 +348,5 @@ def _encode_error(header: Header, error: BaseException, prefix: str) -> tuple[He
 
 def main() -> None:
     config = json.loads(os.environ.pop(env.MESH))
-    sys.path.extend(path for path in config["sys_path"] if path not in sys.path)
+    search_path.adopt(*config["sys_path"])
     Worker(config).run()

@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from types import SimpleNamespace
 
@@ -295,3 +297,40 @@ def test_launch_runs_the_client_once_on_this_machine(tmp_path, monkeypatch):
     greeting, hosts, gpus = job.result()
     assert (greeting, hosts, gpus) == ("hello", ["local0", "local1"], None)
     assert Run.attach("last", tmp_path).exit_code == 0
+
+
+SCRIPT_WITH_MODULES = """
+import sys
+
+sys.path.append("libraries")
+import data
+import model
+from slurm_ft import Cluster
+
+
+def origins():
+    return model.ORIGIN, data.ORIGIN
+
+
+def main(allocation):
+    found = [origins()]
+    for restart in ("process", "replica"):
+        with allocation.processes(restart=restart) as mesh:
+            found += mesh.call(origins).get().values()
+    return found
+
+
+print(Cluster("local").launch(main, nodes=1).result())
+"""
+
+
+def test_launched_program_and_its_workers_import_the_same_modules_as_the_script(tmp_path):
+    for module in ("project/model.py", "libraries/data.py", "model.py"):
+        path = tmp_path / module
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(f"ORIGIN = {module!r}")
+    (tmp_path / "project/main.py").write_text(SCRIPT_WITH_MODULES)
+
+    printed = subprocess.check_output([sys.executable, "project/main.py"], cwd=tmp_path, text=True, timeout=STARTUP)
+
+    assert printed.strip() == str(3 * [("project/model.py", "libraries/data.py")])

@@ -91,7 +91,8 @@ class TrainingRun:
         worker = {**worker_config, "python": sys.version_info[:2]}
         if self.spec.replica.image:  # it has its own packages
             installed = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix, site.getuserbase()))
-            worker["sys_path"] = [path for path in worker["sys_path"] if not path.startswith(installed)]
+            first, last = worker["sys_path"]
+            worker["sys_path"] = first, [path for path in last if not path.startswith(installed)]
         content = {"client": client, "worker": worker, "spec": self.spec.to_json(), "hosts": self.hosts}
         write_json(self.files.mesh, content, 0o600)
         earlier_events = log_size(paths.events)

@@ -58,8 +58,10 @@ class Runner:
             raise self.session.Failed(self.session.shouldfail)
 
         while self.queue or self.workers:
-            while self.queue and self.has_room_for(self.queue[0]):
-                self.start(self.queue.popleft())
+            # Other batches pass one that needs the whole machine. Or the workers would idle until the longest ends.
+            while batch := next(filter(self.has_room_for, self.queue), None):
+                self.queue.remove(batch)
+                self.start(batch)
             multiprocessing.connection.wait([worker.connection for worker in self.workers], POLL_SECONDS)
             for worker in list(self.workers):
                 self.attend(worker)

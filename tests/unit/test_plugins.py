@@ -374,6 +374,26 @@ def test_long_tier_runs_failed_then_new_then_oldest_tests(suite):
     assert min(row[2] for row in suite.rows(record)) > "2002"
 
 
+def test_serial_test_runs_alone_without_holding_up_the_later_tests(suite):
+    suite.add(
+        "test_it.py",
+        """
+        pytestmark = pytest.mark.long
+
+        def test_first():
+            wait_until(lambda: "third" in Path("notes").read_text(), 60)
+            note("first")
+
+        @pytest.mark.serial
+        def test_second(): note("second")
+
+        def test_third(): note("third")
+        """,
+    )
+    suite.run("--tier=long", "--jobs=2")
+    assert suite.notes() == ["third", "first", "second"]
+
+
 def test_only_unexpected_skips_fail_and_only_on_request(suite):
     suite.add("test_it.py", "def test_it(): pytest.skip('needs DeepSpeed')")
     assert "1 skipped" in suite.run("--strict-skips")

@@ -5,6 +5,7 @@ import json
 import shutil
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -42,7 +43,7 @@ def test_part_passes_on_a_lagging_gpu(tmp_path, name):
     assert part["figures"]["is_bitwise_equal"] and part["figures"]["free_gpu_bytes"] > 0
 
 
-MEETING = "        status = self._reduce(self._status(), Status.of_all)\n"
+MEETING = "        status = self._reduce(self._status(), SnapshotStatus.of_all)\n"
 FAULTS = {
     "fsdp1": (
         "contents.py",
@@ -58,6 +59,14 @@ FAULTS = {
 }
 """The parameters move during a snapshot; the ranks meet on the device of offloaded weights; each snapshot blocks the
 training, and does not count that time."""
+FAULTY_FOLDER = "train/recovery/memory"
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_fault_still_applies(name):
+    """The next test is too long for the gate, which must still notice a change to these lines."""
+    file, old, _ = FAULTS[name]
+    assert Path(slurm_ft.__path__[0], FAULTY_FOLDER, file).read_text().count(old) == 1
 
 
 @LONG
@@ -72,8 +81,7 @@ training, and does not count that time."""
 def test_fault_in_slurm_ft_fails_its_part(tmp_path, name, kind):
     package = shutil.copytree(slurm_ft.__path__[0], tmp_path / "faulty" / "slurm_ft")
     file, old, new = FAULTS[name]
-    source = package / "train/recovery/memory" / file
-    assert source.read_text().count(old) == 1
+    source = package / FAULTY_FOLDER / file
     source.write_text(source.read_text().replace(old, new))
     variables = emulated_gpu("cuda") | {"EMULATED_GPU_COPY_RATE": "5e6"}
     if name == "fsdp1":  # without a lag, a snapshot usually reads the parameters before the next forward pass begins

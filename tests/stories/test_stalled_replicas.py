@@ -95,9 +95,12 @@ def test_woken_replica_heals_and_is_awaited_from_then_on():
 )
 def test_replica_stays_left_out_after(strike):
     strikes = [strike._replace(anchor=f"begins step {STEP + 3}")]
-    training = run(HANG, replicas=3 if strike.host else 2, strikes=strikes)
-    assert all(stall < 40 for stall in stalls(training)[1:])
-    assert len(noted(training, Topic.LEFT_OUT)) == 1
+    # The head's node takes a replica with it. Half of the replicas hang, or the Lighthouse would go on by itself.
+    hangs = [HANG, HANG._replace(replica=2)] if strike.host else [HANG]
+    training = run(*hangs, replicas=2 * len(hangs), strikes=strikes)
+    first, *later = stalls(training)
+    assert first > 60 and all(stall < 40 for stall in later)
+    assert len(noted(training, Topic.LEFT_OUT)) == len(hangs)
     assert not noted(training, Topic.WOKEN)
 
 

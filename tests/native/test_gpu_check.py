@@ -20,7 +20,8 @@ NEEDS_MORE = {
     [
         ("rocm", "nccl2", "^(memory|all reduce|abort|a peer|split)", 8),
         pytest.param("rocm", "nccl2", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.long),
-        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=pytest.mark.long),
+        # The part "ddp" compares step times, which load from other tests would distort.
+        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=[pytest.mark.long, pytest.mark.serial]),
     ],
 )
 def test_every_check_runs_and_is_reported(platform: str, nccl: str, only: str, count: int, tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ def python(*arguments, **variables):
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, env=os.environ | variables).returncode
 
 
+@pytest.mark.timeout(3600)  # all stories in one process take 25 minutes with half of a 2 GHz core
 @pytest.mark.parametrize("batch", range(5))
 def test_simulations_with_new_seeds(batch, search_seed, tmp_path):
     offset = str(search_seed)

@@ -73,6 +73,13 @@ def test_restarted_replicas_wait_for_the_one_that_evaluates(step):
     assert cluster.events(Kind.HELD_BACK, 2)
 
 
+def test_a_restarted_replica_does_not_train_alone_while_the_holder_is_frozen():
+    # Without the holder's heartbeats, the Lighthouse gives the other replica a quorum of its own.
+    restart = Strike("kill peers", f"begins step {STEPS - 2}", host="node1")
+    freeze = Strike("freeze rank", host="node1", seconds=14.0)
+    assert finishes(restart, freeze, replicas=2, save_every=7).events(Kind.HELD_BACK, 1)
+
+
 def test_a_holder_stops_counting_after_the_outage_timeout():
     evaluation = Delay(2, STEPS - 2, 2 * OUTAGE_TIMEOUT, "eval")
     finishes(Strike("kill peers", "is delayed"), delays=(evaluation,), exempted=["outage_timeout"])

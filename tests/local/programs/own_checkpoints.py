@@ -143,6 +143,8 @@ while step < args.train_iters:
     if must_exit or step % 5 == 0:
         save(step)
     if must_exit:
+        # Slurm and slurm-ft may each send SIGTERM, and Python removes its handlers as it exits.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
         sys.exit(0)
 if rank == 0:
     (control / "weights").write_text(repr(model.weight.tolist()))

@@ -20,7 +20,7 @@ from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.learned import ADDRESS_PREFIX
-from slurm_ft.agent.zygote.preload import modules_to_preload
+from slurm_ft.agent.zygote.preload import mesh_worker_steps, modules_to_preload
 from slurm_ft.core import timeouts
 from slurm_ft.core.relaunch import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
@@ -30,7 +30,7 @@ from slurm_ft.launch.staging.mirror import StagedEnvironment
 from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility
-from slurm_ft.node.rank_command import HOOK_DIR, needs_launcher_hook, rank_argv, with_launcher_hook
+from slurm_ft.node.rank_command import HOOK_DIR, is_mesh_worker, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
 from slurm_ft.run_folder.paths import RunPaths
@@ -38,6 +38,7 @@ from slurm_ft.run_folder.seed import read_seed
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.settings import config
 from slurm_ft.train.world.pins import pin_preload
+from slurm_ft.util.files import read_json
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.state_network import StateNetwork
 
@@ -84,16 +85,21 @@ class Planner:
     def preload(self) -> ZygoteSpec | None:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
-        environ = {**os.environ, **replica.environment}
-        scan = functools.partial(modules_to_preload, replica.command, environ)
-        modules: tuple[str, ...] = ()
-        if replica.zygote and replica.hooks:
-            modules = pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
+        modules = self._preload_steps() if replica.zygote and replica.hooks else ()
         if not modules and not replica.image:
             return None
         environment = self._zygote_environment()
         container = self._container() if replica.image else None
         return ZygoteSpec(self._staged.command(replica.command), modules, environment, replica.environment, container)
+
+    def _preload_steps(self) -> tuple[str, ...]:
+        replica = self.spec.replica
+        if is_mesh_worker(replica.command):
+            mesh = retry(read_json, self.paths.mesh_files(os.environ).mesh)
+            return mesh_worker_steps(replica.command[3:], mesh["worker"]["sys_path"])
+        environ = {**os.environ, **replica.environment}
+        scan = functools.partial(modules_to_preload, replica.command, environ)
+        return pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
 
     def learning_environment(self) -> dict[str, str] | None:
         """Returns the variables for zygotes that preload what the first attempt has imported, or None."""

@@ -24,7 +24,6 @@ from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
-from slurm_ft.mesh import search_path
 from slurm_ft.mesh.actors.actor_runtime import ActorRuntime
 from slurm_ft.mesh.actors.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
 from slurm_ft.mesh.actors.run_files import RunFiles
@@ -43,7 +42,7 @@ from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
-from slurm_ft.util import secrets
+from slurm_ft.util import search_path, secrets
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
 

@@ -22,7 +22,6 @@ from slurm_ft import env
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
-from slurm_ft.mesh import search_path
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.calls.runtime import Stopped
 from slurm_ft.mesh.lifetime import holder
@@ -38,7 +37,7 @@ from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.placement import head_address
-from slurm_ft.util import private, secrets
+from slurm_ft.util import private, search_path, secrets
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_log, write_json
 from slurm_ft.wire.peer_stream import address_towards

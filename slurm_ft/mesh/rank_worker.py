@@ -13,10 +13,10 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh import search_path
 from slurm_ft.mesh.transport.framing import WorkerConnection
 from slurm_ft.node.rank_command import RELAY_SUFFIX
 from slurm_ft.train.runtime import progress
+from slurm_ft.util import search_path
 
 
 def _fetch_configuration() -> dict[str, Any]:

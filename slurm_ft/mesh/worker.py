@@ -27,14 +27,13 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_FAILED, UsageError
-from slurm_ft.mesh import search_path
 from slurm_ft.mesh.calls.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.transport.framing import FramedConnection, Header, WorkerConnection
 from slurm_ft.mesh.transport.worker_link import WorkerLink, set_link
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
-from slurm_ft.util import call_inputs
+from slurm_ft.util import call_inputs, search_path
 
 INTERRUPT = signal.SIGRTMIN + 6
 """The signal that cancels a sync call. The C library reserves the first few, and a rank the one before it."""

@@ -309,13 +309,16 @@ from slurm_ft import Cluster
 
 
 def origins():
-    return model.ORIGIN, data.ORIGIN
+    was_preloaded = "slow" in sys.modules
+    import slow
+
+    return model.ORIGIN, data.ORIGIN, slow.ORIGIN, was_preloaded
 
 
 def main(allocation):
     found = [origins()]
-    for restart in ("process", "replica"):
-        with allocation.processes(restart=restart) as mesh:
+    for restart, preload in (("process", []), ("process", ["slow"]), ("replica", ["slow"])):
+        with allocation.processes(restart=restart, preload=preload) as mesh:
             found += mesh.call(origins).get().values()
     return found
 
@@ -325,7 +328,8 @@ print(Cluster("local").launch(main, nodes=1).result())
 
 
 def test_launched_program_and_its_workers_import_the_same_modules_as_the_script(tmp_path):
-    for module in ("project/model.py", "libraries/data.py", "model.py"):
+    right = ("project/model.py", "libraries/data.py", "project/slow.py")
+    for module in (*right, "model.py", "data.py", "slow.py"):
         path = tmp_path / module
         path.parent.mkdir(exist_ok=True)
         path.write_text(f"ORIGIN = {module!r}")
@@ -333,4 +337,4 @@ def test_launched_program_and_its_workers_import_the_same_modules_as_the_script(
 
     printed = subprocess.check_output([sys.executable, "project/main.py"], cwd=tmp_path, text=True, timeout=STARTUP)
 
-    assert printed.strip() == str(3 * [("project/model.py", "libraries/data.py")])
+    assert printed.strip() == str([(*right, was_preloaded) for was_preloaded in (False, False, True, True)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import re
@@ -12,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft.agent.zygote.import_scan import ImportScan
-from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook, program_index, split_program_flag
+from slurm_ft.node.rank_command import needs_launcher_hook, program_index, split_program_flag
 from slurm_ft.train.preload.packages import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST
 
 log = logging.getLogger(__name__)
@@ -40,8 +41,6 @@ def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.e
         from slurm_ft.train import titan
 
         return titan.PRELOAD
-    if is_mesh_worker(command):
-        return ("slurm_ft.mesh.worker", *command[3:])
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:
@@ -52,6 +51,13 @@ def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.e
     if not scan.packages & (BASE_PACKAGES | FRAMEWORKS):
         return ()
     return (*scan.steps, *_implied_modules(scan))
+
+
+def mesh_worker_steps(modules: Sequence[str], client_path: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Returns the steps for the zygote of a mesh. `client_path` is the client's `search_path.describe()`."""
+    # The client's modules come last, so that they cannot replace those that the worker itself imports.
+    user_steps = (json.dumps(client_path), *modules) if modules else ()
+    return ("slurm_ft.mesh.worker", *user_steps)
 
 
 def scan_program(command: Sequence[str], environ: Mapping[str, str]) -> ImportScan | None:

@@ -8,6 +8,7 @@ The agent sends a list of steps (preload.py):
     NAME?=VALUE     the same, unless it was already set
     ?NAME           the same, with an unknown value: the following imports must not read it
     ?               the program has seeded `random`: the following imports must not draw from it
+    [FIRST, LAST]   in JSON: the sys.path of a mesh's client, in which the following imports search
 
 The zygote runs this module in the program's Python, so it needs only the standard library.
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import json
 import os
 import random
 import re
@@ -26,7 +28,7 @@ from typing import Any
 
 from slurm_ft.agent.zygote import gpu_queries
 from slurm_ft.train.patches import environ as environ_patches
-from slurm_ft.util import procfs
+from slurm_ft.util import procfs, search_path
 
 SEEDED = "?"
 
@@ -69,7 +71,9 @@ def preload(steps: Sequence[str], rejected: Sequence[int]) -> None:
     replaced: dict[str, str | None] = {}
     for index, step in enumerate(steps):
         name, equals, value = step.partition("=")
-        if equals:
+        if step.startswith("["):
+            search_path.adopt(*json.loads(step))
+        elif equals:
             variable = name.removesuffix("?")
             replaced.setdefault(variable, os.environ.get(variable))
             if variable == name or variable not in os.environ:

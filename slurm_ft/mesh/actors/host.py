@@ -33,7 +33,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
-from slurm_ft.agent.zygote.preload import host_has_gpu
+from slurm_ft.agent.zygote.preload import host_has_gpu, mesh_worker_steps
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.faults.inject import inject
 from slurm_ft.mesh.actors.paths import worker_log
@@ -53,7 +53,6 @@ from slurm_ft.wire.channel import HEARTBEAT
 from slurm_ft.wire.peer_stream import address_towards
 
 WORKER = (sys.executable, "-c", "from slurm_ft.mesh.worker import main; main()")
-PRELOAD = ("slurm_ft.mesh.worker",)
 MAX_PENDING_FORKS = 32
 """The number of typical fork requests that fit in the zygote's socket buffer."""
 DRAIN_TIMEOUT = 0.1
@@ -102,8 +101,9 @@ class Host:
         server, self._socket = await serve_framed(lambda: FramedConnection(self._from_worker, self._on_disconnect))
         self._memory = MemoryHolder()
         self._environment, self._cpus = await self._prepare_environ()
+        steps = mesh_worker_steps(self._config["preload"], self._config["sys_path"])
         self._forker = ZygoteClient(
-            ZygoteSpec(WORKER, [*PRELOAD, *self._config["preload"]], self._environment),
+            ZygoteSpec(WORKER, steps, self._environment),
             self._on_forked,
             self._on_exit,
             partial(self._shut_down, "the zygote exited unexpectedly", EXIT_FAILED),

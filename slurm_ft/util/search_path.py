@@ -23,16 +23,22 @@ def describe() -> tuple[list[str], list[str]]:
     inherited = {os.path.abspath(entry) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry}
     only_inherited = {entry for entry in inherited if leading.count(entry) == 1}
     first = [entry for entry in leading if entry not in only_inherited]
+    if "" in sys.path and os.getcwd() not in first:  # IPython has it between the standard library and the packages
+        first.append(os.getcwd())
     return first, [entry for entry in entries if entry not in first]
 
 
 def adopt(first: list[str], last: list[str]) -> None:
     """Adds another program's directories to sys.path.
 
-    `first` takes precedence, so that neither the working directory nor an installed package replaces a module beside
-    the script with one of the same name.
+    `first` takes precedence, so that no installed package replaces a module beside the script. The working directory,
+    which `python -m` and `-c` have put in front, moves to the end, where it cannot replace any of the script's modules.
     """
-    sys.path[:] = dict.fromkeys([*first, *sys.path, *last])
+    own = list(sys.path)
+    has_implicit_entry = not getattr(sys.flags, "safe_path", False)
+    starts_with_working_directory = own[0] == "" or own[0] == os.getcwd()
+    working_directory = [own.pop(0)] if has_implicit_entry and starts_with_working_directory else []
+    sys.path[:] = dict.fromkeys([*first, *own, *last, *working_directory])
 
 
 class AdoptedWhenUnpickled:

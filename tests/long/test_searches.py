@@ -1,5 +1,6 @@
 """Checks that are random, follow moving versions or take long, and so cannot gate a change."""
 
+import faulthandler
 import os
 import shutil
 import subprocess
@@ -25,6 +26,7 @@ def python(*arguments, **variables):
 @pytest.mark.timeout(3600)  # all stories in one process take 25 minutes with half of a 2 GHz core
 @pytest.mark.parametrize("batch", range(5))
 def test_simulations_with_new_seeds(batch, search_seed, tmp_path):
+    faulthandler.cancel_dump_traceback_later()  # pyproject.toml's limit for deadlocks is shorter than this test's
     offset = str(search_seed)
     code = python("-m", "pytest", "-q", f"--basetemp={tmp_path}", "tests/stories", SLURM_FT_TEST_SEEDS=offset)
     assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"

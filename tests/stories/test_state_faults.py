@@ -52,8 +52,13 @@ def test_only_rank_under_ddp_gets_the_snapshots_that_it_asks_for():
 
 
 def test_state_is_given_up_after_two_killed_resumes():
-    kills = [Strike("kill rank", "begins update 6"), *(Strike("kill rank", "resumes", 5, f"node{n}") for n in (1, 0))]
-    assert resumes(replace(FSDP_EVERY_STEP, save_every=2, spares=0), *kills) == [5, 5, 4]
+    strikes = [
+        Strike("kill rank", "begins update 6"),
+        Strike("kill rank", "resumes", 5, "node1"),
+        Strike("freeze rank", "restores", seconds=0.01),  # waits for the restart, since the survivor may still resume
+        Strike("kill rank", "resumes", 5, "node0"),
+    ]
+    assert resumes(replace(FSDP_EVERY_STEP, save_every=2, spares=0), *strikes) == [5, 5, 4]
 
 
 def test_spare_replaces_a_sick_node_before_the_state_is_blamed():

@@ -130,12 +130,15 @@ class Scenario:
         return self.front == "keep" and not self.named
 
     @property
+    def shares_name(self):
+        return self.shared_directory or self.is_unnamed
+
+    @property
     def is_indistinguishable(self):
         """Whether the trainings share their name, hyperparameters, seed, arguments and environment variables."""
-        shares_name = self.shared_directory or self.is_unnamed
         has_own_seed = self.differ == "seed" and not self.unseeded and self.front != "trainer"  # Trainer sets its own
         differs_visibly = self.search or self.differ == "lr" or has_own_seed
-        return self.several == "loop" and shares_name and not differs_visibly
+        return self.several == "loop" and self.shares_name and not differs_visibly
 
     @property
     def config_file(self):
@@ -201,6 +204,11 @@ class Scenario:
             "a resubmission reads the edited config": self.edited_config and (is_stop or self.rerun != "no"),
             "stops, shrink and grow need a fault in the first 12 steps": holds_again and not has_steps_left,
             "a stopped trial never resumes": holds_again and self.search,
+            # docs/restarts.md#which-training-it-is names this limit.
+            "the next trial would look like an edit of the stopped one": is_stop
+            and self.search
+            and self.shares_name
+            and self.training == 0,
             "shrink and grow need two ranks and one training": self.other_ranks
             and (self.ranks == 1 or self.several != "no"),
             "the loop's own shards fit only two ranks": self.other_ranks

@@ -14,7 +14,8 @@ STOP = Strike("stop", "begins step 8")
 
 
 def mount(kind, node=0, seconds=FOR_GOOD):
-    return Strike(f"{kind}-mount", "begins step 2", host=f"node{node}", seconds=seconds)
+    """Each node has its own step, because a single replica may begin a step before the others have joined."""
+    return Strike(f"{kind}-mount", f"begins step {2 + node}", host=f"node{node}", seconds=seconds)
 
 
 def run(*strikes, steps=1000, **script):

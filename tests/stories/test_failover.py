@@ -145,7 +145,7 @@ def test_isolated_nodes_do_not_keep_the_others_from_claiming(seed):
         cluster.cut("node1")
         cluster.cut("node2")
         cluster.until(lambda: len(cluster.heads()) == 2, within=120.0)
-        assert tries(cluster)[-1] == cluster.heads()[1] == "node3"
+        assert cluster.heads()[1] == "node3"  # through its agent, or through the deputy if that runs there
         cluster.heal("node1")
         cluster.heal("node2")
         assert cluster.finish() == 0

@@ -28,10 +28,13 @@ class Replica(Actor):
     @endpoint
     def free_endpoint(self, client: str) -> tuple[str, int]:
         """Returns this node's address on the route to the client, and a free port."""
-        with socket.socket(type=socket.SOCK_DGRAM) as route, socket.socket() as probe:
+        # The socket stays open, or another process could get the port during the imports. torch can still bind it.
+        self.reservation = socket.socket()
+        self.reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self.reservation.bind(("", 0))
+        with socket.socket(type=socket.SOCK_DGRAM) as route:
             route.connect((client, 9))
-            probe.bind(("", 0))
-            return route.getsockname()[0], probe.getsockname()[1]
+            return route.getsockname()[0], self.reservation.getsockname()[1]
 
     @endpoint
     def train(self, variables: dict[str, object], arguments: list[str]) -> None:

@@ -160,10 +160,12 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
         devcluster.kill_host(node)
         try:
             pass_through_queue(3, f"{node} failed")
+            folder.call("scancel", "--batch", "--signal=USR2", job)  # Slurm's warning before the time limit
+            pass_through_queue(4, "time limit")
         finally:
+            # The last job must not get this node. Slurm repeats a kill that the node has missed, and a requeued job
+            # has the same step IDs.
             devcluster.revive_host(node)
-        folder.call("scancel", "--batch", "--signal=USR2", job)  # Slurm's warning before the time limit
-        pass_through_queue(4, "time limit")
 
         (tmp_path / "enough").touch()
         wait_until(lambda: slurm("state") == "COMPLETED", STARTUP)

@@ -163,8 +163,8 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
             folder.call("scancel", "--batch", "--signal=USR2", job)  # Slurm's warning before the time limit
             pass_through_queue(4, "time limit")
         finally:
-            # The last job must not get this node. Slurm repeats a kill that the node has missed, and a requeued job
-            # has the same step IDs.
+            # The last job must not get this node. slurmctld retries a kill that the node has missed after 60 s
+            # (RPC_RETRY_INTERVAL in its source), and a requeued job has the same step IDs.
             devcluster.revive_host(node)
 
         (tmp_path / "enough").touch()

@@ -18,13 +18,22 @@ LOG_FILES = 10
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    fixtures = getattr(item, "funcargs", None) or {}
-    if report.failed and (folder := fixtures.get("tmp_path")):
+    fixtures = fixtures_of(item) if report.failed else {}
+    if folder := fixtures.get("tmp_path"):
         for cluster in fixtures.values():
             if isinstance(cluster, FolderCluster):
                 keep_cluster_files(cluster, folder / "cluster")
         report.sections.append(("Files of this test", describe(folder)))
     return report
+
+
+def fixtures_of(item):
+    """Return the values of a test's fixtures by name. `funcargs` alone lacks those that a failed fixture has used."""
+    request = getattr(item, "_request", None)
+    if not request:
+        return {}
+    results = {name: definition.cached_result for name, definition in request._fixture_defs.items()}
+    return {name: result[0] for name, result in results.items() if result} | item.funcargs
 
 
 def show_failure(terminal: pytest.TerminalReporter, title: str, report: pytest.TestReport) -> None:

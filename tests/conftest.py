@@ -24,6 +24,7 @@ pytest.register_assert_rewrite(
     "tests.cluster.ledger",
     "tests.cluster.preemptible_job",
     "tests.cluster.user_folder",
+    "tests.cuda.rig",
     "tests.frameworks.in_process",
     "tests.frameworks.interruptions",
     "tests.frameworks.recipe_runs",
@@ -62,3 +63,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--slurm-root", default="", metavar="DIR", help="run the cluster tests on the Slurm in DIR/bin and DIR/sbin"
     )
+    parser.addoption("--cuda-stack", default="default", help="the versions for tests/cuda, from cuda_rig/packages.py")

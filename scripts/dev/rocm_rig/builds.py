@@ -10,8 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import build
-
-from rocm_rig import cache
+import rig_cache
 
 DEVICE = Path(__file__).with_name("device")
 STAND_IN = "librocm_rig.so"
@@ -30,18 +29,14 @@ FLAGS = (
 
 def stand_in(rocm: Path) -> Path:
     """Returns the library that replaces the kernel driver, libdrm and RCCL's device kernel."""
-    inputs = (rocm, FLAGS, _sources(DEVICE))
-    return cache.entry("device", inputs, partial(_compile_stand_in, rocm)) / STAND_IN
+    inputs = (rocm, FLAGS, rig_cache.sources(DEVICE))
+    return rig_cache.ROCM.entry("device", inputs, partial(_compile_stand_in, rocm)) / STAND_IN
 
 
 def bridge(rocm: Path) -> Path:
     """Returns the folder for SLURM_FT_NATIVE_LIB."""
-    inputs = (rocm, _sources(build.NATIVE))
-    return cache.entry("bridge", inputs, partial(_compile_bridge, rocm))
-
-
-def _sources(folder: Path) -> list[bytes]:
-    return [path.read_bytes() for path in sorted(folder.rglob("*")) if path.suffix in (".cpp", ".h", ".py")]
+    inputs = (rocm, rig_cache.sources(build.NATIVE))
+    return rig_cache.ROCM.entry("bridge", inputs, partial(_compile_bridge, rocm))
 
 
 def _compile_stand_in(rocm: Path, folder: Path) -> None:

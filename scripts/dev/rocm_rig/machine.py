@@ -8,7 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from rocm_rig import builds, cache, packages, topology
+import rig_cache
+
+from rocm_rig import builds, packages, topology
 
 GPUS = 4
 SETTINGS = {
@@ -44,7 +46,7 @@ def assemble(folder: Path) -> dict[str, str]:
         "FAKE_KFD_ROOT": str(folder / "node"),
         "ROCM_PATH": str(rocm),
         "SLURM_FT_NATIVE_LIB": str(builds.bridge(rocm)),
-        "AMD_COMGR_CACHE_DIR": str(cache.FOLDER / "comgr"),  # HIP compiles its copy kernels when it starts
+        "AMD_COMGR_CACHE_DIR": str(rig_cache.ROCM.folder / "comgr"),  # HIP compiles its copy kernels when it starts
         "XDG_STATE_HOME": str(folder / "state"),
         "SLURM_CONF": os.devnull,
     }

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import rig_cache
 import slurm_releases
 
-from rocm_rig import cache
 from slurm_ft.errors import LaunchError
 
 # Each package from experimental is named with its version. Preferring that whole suite would mix two releases of libc.
@@ -33,7 +33,7 @@ SEE_README = "see `Another version of ROCm` in scripts/dev/rocm_rig/README.md"
 
 def unpacked() -> Path:
     """Returns a folder with `lib` and `include`, and downloads it if necessary."""
-    return cache.entry("packages", (LIBRARIES, HEADERS, DRIVER_HEADERS), _fill)
+    return rig_cache.ROCM.entry("packages", (LIBRARIES, HEADERS, DRIVER_HEADERS), _fill)
 
 
 def choose_version(package: str, tested: str, offered: Sequence[str]) -> str:

@@ -1,7 +1,7 @@
 """What scripts/dev/rocm_check downloads, and when it builds again."""
 
 import pytest
-from rocm_rig import cache
+from rig_cache import Cache
 from rocm_rig.packages import choose_version
 
 from slurm_ft.errors import LaunchError
@@ -25,7 +25,9 @@ def test_replaced_release_is_named(offered, text):
         choose_version("librccl1", TESTED, offered)
 
 
-def test_cache_reuses_only_a_complete_entry_with_the_same_inputs(monkeypatch, tmp_path):
+def test_cache_reuses_only_a_complete_entry_with_the_same_inputs(tmp_path):
+    cache = Cache(tmp_path)
+
     def contents(inputs, file):
         entry = cache.entry("build", inputs, lambda folder: (folder / file).touch())
         return [path.name for path in entry.iterdir()]
@@ -34,7 +36,6 @@ def test_cache_reuses_only_a_complete_entry_with_the_same_inputs(monkeypatch, tm
         (folder / "half").touch()
         raise LaunchError("interrupted")
 
-    monkeypatch.setattr(cache, "FOLDER", tmp_path)
     with pytest.raises(LaunchError):
         cache.entry("build", "source", fail)
     assert contents("source", "first") == ["first"]

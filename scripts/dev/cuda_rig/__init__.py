@@ -1,0 +1,1 @@
+"""Runs the real CUDA build of torch without a GPU. See README.md."""

@@ -1,11 +1,14 @@
 """Tests on torch's real CUDA code. pytest itself keeps the development environment's torch, for the references."""
 
+import os
 import platform
 import shutil
 
 import pytest
 from cuda_rig import machine, packages
 
+from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.conftest import short_folder, slurm_programs, slurm_root  # noqa: F401
 from tests.cuda.rig import Rig
 
 
@@ -24,3 +27,10 @@ def rig(rig_variables, tmp_path):
     rig = Rig(rig_variables, tmp_path)
     yield rig
     assert rig.take_findings() == []
+
+
+@pytest.fixture
+def cluster(rig, short_folder):  # noqa: F811
+    """Four nodes with two GPUs each, for one test. It stops before the rig's findings are read."""
+    with DevCluster(hosts=4, gpus=2, folder=short_folder, die_with=os.getpid()) as cluster:
+        yield cluster

@@ -6,21 +6,21 @@ later weights, both optimizers' states, the learning rates and the divisors itse
 
 - A commit averages the work of its members, except those that have been healed and have not trained since.
 - A heal gives the shared weights, and an AdamW state that one peer has had since the healed replica's last step.
+- A resume gives the shared weights of a commit, and the AdamW state that one replica had then.
 - A failed sync step is retried with the same work. After TRIES failures, the fragment's weights and the schedule go
   back to the last commit, and AdamW's state stays.
 """
 
 import copy
 import math
-import warnings
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import plain_llama
+import titan_records
 import torch
-import torch.distributed.checkpoint as dcp
+from titan_records import cloned
 
-TOLERANCE = 1e-5
 OUTER_RATE = 0.7
 OUTER_MOMENTUM = 0.9
 TRIES = 3
@@ -50,26 +50,6 @@ class AdamWState:
     replica: int
     state: dict
     replaced_at: float = math.inf
-
-
-def read_attempt(folder):
-    """Yields the records of one start of a replica, each merged over its FSDP ranks."""
-    ranks = [map(torch.load, sorted(rank.glob("*.pt"))) for rank in sorted(folder.iterdir())]
-    for parts in zip(*ranks, strict=False):  # a kill may leave some ranks a record ahead
-        record = parts[0] | {"time": max(part["time"] for part in parts)}
-        assert all(part["kind"] == record["kind"] for part in parts), f"the ranks in {folder} took different paths"
-        if "weights" in record:
-            names = record["weights"]
-            record["weights"] = {name: torch.cat([part["weights"][name] for part in parts]) for name in names}
-        if "batches" in record:
-            record["batches"] = [batch for part in parts for batch in part["batches"]]
-        if "adamw" in record:
-            record["adamw"] = tuple(part["adamw"] for part in parts)
-        yield record
-
-
-def cloned(weights):
-    return {name: tensor.detach().clone() for name, tensor in weights.items()}
 
 
 class Replica:
@@ -119,7 +99,7 @@ class Judge:
         if record["kind"] == "start":
             self.replicas[number] = Replica(number, self.shared[0])
         else:
-            handlers = {"step": self.train, "quorum": self.enter_quorum, "commit": self.commit}
+            handlers = {"step": self.train, "quorum": self.enter_quorum, "commit": self.commit, "resume": self.resume}
             handlers[record["kind"]](self.replicas[number], record)
 
     def fragment_of(self, weights, sync):
@@ -159,6 +139,13 @@ class Judge:
         replica.begin_interval(record["syncs"], self.shared[record["syncs"]])
         replica.is_healed = True
 
+    def resume(self, replica, record):
+        writer = self.adamw_states.get(record["adamw"])
+        assert writer, f"replica {replica.number} resumed with an AdamW state that no replica has had"
+        assert record["syncs"] == len(self.syncs), f"replica {replica.number} resumed without the last commits"
+        replica.adamw.load_state_dict(copy.deepcopy(writer.state))
+        replica.begin_interval(record["syncs"], self.shared[record["syncs"]])
+
     def commit(self, replica, record):
         sync = replica.syncs
         if sync == len(self.syncs):  # whoever commits it later must get the same result
@@ -180,29 +167,28 @@ class Judge:
         self.syncs.append(Sync(contributors, healed, retried))
 
     def compare(self, actual, expected, what):
-        for name, tensor in expected.items():
-            difference = float((actual[name] - tensor.detach()).abs().max())
-            assert difference <= TOLERANCE, f"{what}: {name} is off by {difference:.1e}, after {self.syncs}"
-            self.largest_difference = max(self.largest_difference, difference)
+        difference = titan_records.compare(actual, expected, f"{what}, after {self.syncs}")
+        self.largest_difference = max(self.largest_difference, difference)
 
     def compare_final_model(self, folder):
         assert len(self.syncs) * self.interval == self.steps, f"the run ended after {self.syncs}"
         expected = plain_llama.unfused(self.shared[-1])
-        stored = {name: torch.full_like(tensor, math.nan) for name, tensor in expected.items()}
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torch.distributed is disabled")
-            dcp.load(stored, checkpoint_id=folder, no_dist=True)
-        self.compare(stored, expected, "the final model")
+        self.compare(titan_records.read_checkpoint(folder, expected), expected, "the final model")
 
 
-def judge(folder, steps, sync_steps):
-    """Raises AssertionError unless the finished run in `folder` has the reference's weights. Returns the Judge."""
+def replay(folder, steps, sync_steps):
+    """Raises AssertionError unless each commit in the run folder has the reference's weights. Returns the Judge."""
     torch.set_num_threads(1)
-    records = [record for attempt in (folder / "records").iterdir() for record in read_attempt(attempt)]
-    records.sort(key=lambda record: record["time"])  # all ranks share a clock, so causes precede their effects
+    records = titan_records.read_run(folder)
     result = Judge(records, steps, sync_steps)
     for record in records:
         result.replay(record)
-    result.compare_final_model(folder / "titan" / "final" / f"step-{steps}")
     print(f"largest difference {result.largest_difference:.1e} in {result.syncs}")
+    return result
+
+
+def judge(folder, steps, sync_steps):
+    """Like `replay`, for a finished run. Also compares its final model."""
+    result = replay(folder, steps, sync_steps)
+    result.compare_final_model(folder / "titan" / "final" / f"step-{steps}")
     return result

@@ -1,4 +1,4 @@
-"""The model and the training step of `recorded_titan:llama`, in plain PyTorch."""
+"""The model and the training step of recorded_titan.py's configs, in plain PyTorch."""
 
 import math
 
@@ -11,27 +11,43 @@ PEAK_RATE = 2e-3
 WARMUP_STEPS = 2
 DECAY_SHARE = 0.8
 MAX_NORM = 1.0
+EXPORTED_NAMES = {
+    "tok_embeddings": "embed_tokens",
+    "attention_norm": "input_layernorm",
+    "attention": "self_attn",
+    "wq": "q_proj",
+    "wk": "k_proj",
+    "wv": "v_proj",
+    "wo": "o_proj",
+    "ffn_norm": "post_attention_layernorm",
+    "feed_forward": "mlp",
+    "w1": "gate_proj",
+    "w2": "down_proj",
+    "w3": "up_proj",
+}
 
 
-def rotate(heads):
+def rotate(heads, positions):
     """Applies Llama 3.1's rotary embedding, which slows the long waves by up to 8."""
     frequencies = 500_000 ** -(torch.arange(0, HEAD_SIZE, 2) / HEAD_SIZE)
     turns_per_context = 8192 * frequencies / math.tau
     frequencies = torch.lerp(frequencies / 8, frequencies, ((turns_per_context - 1) / 3).clamp(0, 1))
-    angles = torch.arange(heads.shape[-2])[:, None] * frequencies
+    angles = positions[:, None, :, None] * frequencies
     even = heads[..., 0::2]
     odd = heads[..., 1::2]
     return torch.cat([even * angles.cos() - odd * angles.sin(), even * angles.sin() + odd * angles.cos()], dim=-1)
 
 
-def attend(fused):
+def attend(fused, positions):
     query, key, value = fused.unflatten(-1, (-1, 3, HEAD_SIZE)).transpose(1, 2).unbind(-2)
-    scores = rotate(query) @ rotate(key).mT / math.sqrt(HEAD_SIZE)
+    scores = rotate(query, positions) @ rotate(key, positions).mT / math.sqrt(HEAD_SIZE)
     is_future = torch.ones_like(scores, dtype=torch.bool).triu(1)
     return (scores.masked_fill(is_future, -math.inf).softmax(-1) @ value).transpose(1, 2).flatten(2)
 
 
-def logits(weights, tokens):
+def logits(weights, tokens, positions):
+    """`positions` count from the start of each token's document."""
+
     def linear(name, inputs):
         return inputs @ weights[f"{name}.weight"].T
 
@@ -41,7 +57,7 @@ def logits(weights, tokens):
     hidden = weights["tok_embeddings.weight"][tokens]
     for layer in (f"layers.{index}" for index in range(LAYERS)):
         fused = linear(f"{layer}.attention.qkv_linear.wqkv", norm(f"{layer}.attention_norm", hidden))
-        hidden = hidden + linear(f"{layer}.attention.wo", attend(fused))
+        hidden = hidden + linear(f"{layer}.attention.wo", attend(fused, positions))
         normed = norm(f"{layer}.ffn_norm", hidden)
         gate = functional.silu(linear(f"{layer}.feed_forward.w1", normed))
         hidden = hidden + linear(f"{layer}.feed_forward.w2", gate * linear(f"{layer}.feed_forward.w3", normed))
@@ -59,9 +75,9 @@ def learning_rate(step, steps):
 
 
 def train_step(weights, optimizer, batches, rate):
-    tokens, labels = map(torch.cat, zip(*batches, strict=True))
+    tokens, positions, labels = map(torch.cat, zip(*batches, strict=True))
     optimizer.zero_grad()
-    functional.cross_entropy(logits(weights, tokens).flatten(0, 1), labels.flatten()).backward()
+    functional.cross_entropy(logits(weights, tokens, positions).flatten(0, 1), labels.flatten()).backward()
     torch.nn.utils.clip_grad_norm_(weights.values(), MAX_NORM)
     optimizer.param_groups[0]["lr"] = rate
     optimizer.step()
@@ -74,4 +90,15 @@ def unfused(weights):
         matrices = result.pop(name).unflatten(0, (-1, 3, HEAD_SIZE)).unbind(1)
         for part, matrix in zip(("wq", "wk", "wv"), matrices, strict=True):
             result[name.replace("wqkv", part)] = matrix.flatten(0, 1)
+    return result
+
+
+def exported(weights):
+    """Returns the weights as transformers names them. Its rotary embedding pairs the two halves of a head."""
+    result = {}
+    for name, tensor in unfused(weights).items():
+        if name.endswith(("wq.weight", "wk.weight")):
+            tensor = tensor.unflatten(0, (-1, HEAD_SIZE // 2, 2)).transpose(1, 2).flatten(0, 2)
+        parts = [EXPORTED_NAMES.get(part, part) for part in name.split(".") if part != "qkv_linear"]
+        result[".".join(parts if parts[0] == "lm_head" else ["model", *parts])] = tensor
     return result

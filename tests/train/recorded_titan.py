@@ -1,4 +1,4 @@
-"""Records a DiLoCo run of `titan --config recorded_titan:llama` for diloco_judge.py.
+"""Records a run of `titan --config recorded_titan:NAME` for diloco_judge.py or per_step_judge.py.
 
 Each record is a file in RUN/records. It appears before the rank goes on, so a kill loses none that a peer depends on.
 """
@@ -15,21 +15,26 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from slurm_ft.train.titan.trainer import Trainer
 
+WRAPPER = "_checkpoint_wrapped_module."
+
 
 def shard(tensor):
-    return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach().clone()
+    return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach().to("cpu", copy=True)
 
 
 class Recorder:
+    """Its subclasses have `on_batch`, `on_optimizer_step` and `on_quorum`."""
+
     def __init__(self, trainer):
+        self.manager = trainer.manager
         self.replica = int(os.environ["SLURM_FT_REPLICA"])
         self.folder = Path(os.environ["SLURM_FT_RUN"], "records")
         self.folder /= f"{self.replica}.{os.environ['SLURM_FT_ATTEMPT']}/{os.environ['RANK']}"
         self.folder.mkdir(parents=True)
         [model] = trainer.model_parts
         [self.adamw] = trainer.optimizers
-        self.names = {parameter: name for name, parameter in model.named_parameters()}
-        self.batches = []
+        # Activation checkpointing wraps the layers.
+        self.names = {parameter: name.replace(WRAPPER, "") for name, parameter in model.named_parameters()}
 
     def write(self, kind, **fields):
         now = time.monotonic_ns()
@@ -40,6 +45,33 @@ class Recorder:
     def weights(self):
         return {name: shard(parameter) for parameter, name in self.names.items()}
 
+
+class PerStepRecorder(Recorder):
+    """Waits for the GPU only after an update, so that it hides no race within a step."""
+
+    @property
+    def try_id(self):
+        quorum = self.manager.last_quorum
+        return os.environ.get("SLURM_RESTART_COUNT"), quorum.quorum_id, quorum.max_step
+
+    def on_batch(self, batch):
+        if not self.manager.warming_up:
+            self.write("read", try_id=self.try_id, batches=[batch])
+
+    def on_optimizer_step(self, optimizer, *_):
+        if optimizer is self.adamw:
+            self.write("update", try_id=self.try_id, step=self.manager.current_step(), weights=self.weights())
+
+    def on_quorum(self):
+        pass
+
+
+class DiLoCoRecorder(Recorder):
+    def __init__(self, trainer):
+        super().__init__(trainer)
+        self.batches = []
+        self.has_begun = False
+
     def adamw_digest(self):
         """Shows whose state a heal has brought, and of which step, by whatever way it came."""
         digest = hashlib.sha256()
@@ -49,9 +81,11 @@ class Recorder:
         return digest.hexdigest()
 
     def on_batch(self, batch):
-        inputs, labels = batch
-        self.batches.append((inputs["input"].clone(), labels.clone()))
-        return batch
+        has_resumed = not self.has_begun and self.manager.current_step() > 0
+        if has_resumed:
+            self.write("resume", syncs=self.manager.current_step(), adamw=self.adamw_digest())
+        self.has_begun = True
+        self.batches.append(batch)
 
     def on_optimizer_step(self, optimizer, *_):
         if optimizer is self.adamw:
@@ -61,30 +95,36 @@ class Recorder:
             fragment = [self.names[parameter] for group in optimizer.param_groups for parameter in group["params"]]
             self.write("commit", fragment=fragment, weights=self.weights())
 
-    def on_quorum(self, manager):
-        quorum = manager.last_quorum  # the Lighthouse's answer
+    def on_quorum(self):
+        quorum = self.manager.last_quorum  # the Lighthouse's answer
         members = [int(name.partition(":")[0].removeprefix("replica_")) for name in quorum.replica_ids]
-        self.write(
-            "quorum", id=quorum.quorum_id, members=members, syncs=manager.current_step(), adamw=self.adamw_digest()
-        )
+        syncs = self.manager.current_step()
+        self.write("quorum", id=quorum.quorum_id, members=members, syncs=syncs, adamw=self.adamw_digest())
 
 
 def record(trainer):
-    recorder = Recorder(trainer)
+    is_per_step = trainer.config.fault_tolerance.semi_sync_method is None
+    recorder = PerStepRecorder(trainer) if is_per_step else DiLoCoRecorder(trainer)
     batch_generator = trainer.batch_generator
     start_quorum = trainer.manager.start_quorum
 
+    def record_batch(batch):
+        inputs, labels = batch
+        recorder.on_batch((shard(inputs["input"]), shard(inputs["positions"]), shard(labels)))
+        return batch
+
     def start_and_record_quorum(*args, **kwargs):
         start_quorum(*args, **kwargs)
-        recorder.on_quorum(trainer.manager)
+        recorder.on_quorum()
 
-    trainer.batch_generator = lambda loader: map(recorder.on_batch, batch_generator(loader))
+    trainer.batch_generator = lambda loader: map(record_batch, batch_generator(loader))
     trainer.manager.start_quorum = start_and_record_quorum
     register_optimizer_step_post_hook(recorder.on_optimizer_step)
     recorder.write("start", weights=recorder.weights())
 
 
-def llama(seq_len=16):
+def recorded(config):
+    """Gives a narrow config the optimizer of plain_llama.py, and records its training."""
     train = Trainer.train
 
     def record_and_train(trainer):
@@ -92,8 +132,20 @@ def llama(seq_len=16):
         train(trainer)
 
     Trainer.train = record_and_train
-    config = narrow_llama.debugmodel(seq_len)
     # With the stock 1e-8, AdamW would magnify the rounding error of a gradient that happens to be near zero.
     [group] = config.optimizer.param_groups
     group.optimizer_kwargs |= {"lr": 2e-3, "eps": 1e-5}
     return config
+
+
+def llama(seq_len=16):
+    return recorded(narrow_llama.debugmodel(seq_len))
+
+
+def paced_llama3_8b(seq_len=32):
+    """The stock config in small, with the schedule of the debug model. It also runs on the CUDA rig."""
+    config = narrow_llama.paced_llama3_8b_tiny(seq_len)
+    config.training.mixed_precision_param = "float32"
+    config.lr_scheduler.warmup_steps = 2
+    config.lr_scheduler.decay_ratio = 0.8
+    return recorded(config)

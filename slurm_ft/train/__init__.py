@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
+from slurm_ft.train.runtime import forks as _forks
 from slurm_ft.train.runtime.progress import report, report_phase
 from slurm_ft.util.lazy import lazy_names
 
@@ -44,3 +45,6 @@ else:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+_forks.install()  # here, because a script can use this package without the hooks

@@ -63,8 +63,6 @@ class _Staging:
     """One thread's staging buffer and copy streams."""
 
     def __init__(self, size: int, devices: list[torch.device]) -> None:
-        if devices and torch.cuda.current_device() not in [device.index for device in devices]:
-            torch.cuda.set_device(devices[0])  # a new thread starts on GPU 0, and would create a context there
         self.bytes = torch.empty(size, dtype=torch.uint8, pin_memory=bool(devices))
         self.view = byte_view(self.bytes)
         self._streams = {device: torch.cuda.Stream(device) for device in devices}
@@ -94,7 +92,7 @@ class ChunkedTensors:
             torch.accelerator.synchronize()
         self.on_gpu = None in self._views
         """Whether any of the tensors is on a GPU."""
-        self._thread_local = threading.local()
+        self._stages: dict[int, _Staging] = {}  # by thread, but no `threading.local`: see runtime/forks.py
         self._starts = [0]
         for region in self.memory:
             self._starts.append(self._starts[-1] + region.bytes)
@@ -123,10 +121,14 @@ class ChunkedTensors:
 
     @property
     def _stage(self) -> _Staging:
-        if not hasattr(self._thread_local, "stage"):
-            self._thread_local.stage = _Staging(min(self.chunk_bytes, self.bytes), self._devices)
-        stage: _Staging = self._thread_local.stage
-        return stage
+        """This thread's staging buffer. A new thread may take over the ID and the buffer of one that has ended."""
+        indices = [device.index for device in self._devices]
+        if indices and torch.cuda.current_device() not in indices:
+            torch.cuda.set_device(self._devices[0])  # a new thread starts on GPU 0, and would create a context there
+        thread = threading.get_ident()
+        if thread not in self._stages:
+            self._stages[thread] = _Staging(min(self.chunk_bytes, self.bytes), self._devices)
+        return self._stages[thread]
 
     def _parts(self, chunk: int) -> tuple[list[memoryview], list[tuple[torch.Tensor, torch.Tensor]]]:
         """Returns a chunk's host buffers, and a (staging slice, GPU slice) pair for each part that is on a GPU."""

@@ -6,6 +6,8 @@ import re
 
 ABORTED = "process_group_abort"
 """What torchft logs after any error."""
+ABORT_NOTICE = re.compile(rf"^{ABORTED}$|^RuntimeError: aborted$|^ProcessGroupAborted:")
+"""The errors that say that the process group was aborted, but not why."""
 TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
 TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
 REFUSED = re.compile(r"non-finite|has a newer state")
@@ -37,7 +39,7 @@ def is_local(error: str) -> bool:
 
 def specificity(error: str) -> int:
     """Ranks errors as causes. After one rank's timeout or refusal, others report an abort or a closed connection."""
-    if error in ("", ABORTED):
+    if not error or ABORT_NOTICE.search(error):
         return 0
     if is_local(error):
         return 5
@@ -61,6 +63,6 @@ def remedy(error: str) -> str:
         return NETWORK_SETTINGS
     if TRANSFER.search(error):
         return "check the links of --state-interface; if transfers stall, raise --timeout transfer=DURATION"
-    if TIMEOUT.search(error) or error == ABORTED:
+    if TIMEOUT.search(error) or ABORT_NOTICE.search(error):
         return "if a replica is slow, raise --timeout collective=DURATION"
     return "see the first error in `slurm-ft logs`"

@@ -18,7 +18,7 @@ from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
-from slurm_ft.core.vote_errors import ABORTED, is_local
+from slurm_ft.core.vote_errors import ABORT_NOTICE, is_local
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
@@ -237,7 +237,7 @@ def describe_lost_peer(error: str) -> str:
     """Returns a few words for the error of a commit vote if it only says that a peer is gone, otherwise ''."""
     if is_local(error):
         return ""
-    if error == ABORTED or "NCCL communicator was aborted" in error:
+    if ABORT_NOTICE.search(error) or "NCCL communicator was aborted" in error:
         return "an aborted collective"
     if own := LOST_MEMBER.search(error):
         return f"that {own[0]}"

@@ -265,6 +265,11 @@ PATCHES = {
         reason="Cancels the abort timer of an NCCL collective that raises.",
         without="after one failure, stale timers abort one healthy process group after another",
     ),
+    "abort_error": _torchft(
+        target="ProcessGroupWrapper.parent",
+        reason="Makes a collective on an aborted process group name the abort.",
+        without="a survivor logs an AssertionError, as if the script had a bug",
+    ),
     "nccl_setup": _torchft(
         target="ProcessGroupNCCL._create_pg and abort",
         reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
@@ -302,7 +307,7 @@ PATCHES = {
     ),
     "first_error_only": _torchft(
         target="Manager._logger.exception",
-        reason="Logs only the first traceback of a sync step.",
+        reason="Logs only the first traceback of a sync step, and none for an abort.",
         without="a dead peer causes one traceback per parameter",
     ),
     "dump_path": _torchft(

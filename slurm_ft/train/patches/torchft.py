@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.torchft_internals import FragmentView, fragments
+from slurm_ft.train.patches.torchft_internals import FragmentView, fragments, was_configured
 from slurm_ft.train.patches.wrapping import call_before, replace, wrap
 
 _EXPORTED_BY = {
@@ -23,6 +23,10 @@ _EXPORTED_BY = {
     "DiLoCo": ("torchft.local_sgd",),
     "LocalSGD": ("torchft.local_sgd",),
 }
+
+
+class ProcessGroupAborted(RuntimeError):
+    """A collective was called on a torchft process group between its abort and the next quorum."""
 
 
 @applying("subclasses")
@@ -88,6 +92,25 @@ def cancel_timers_on_error(module: Any) -> None:
             yield
         finally:
             timer.__exit__(None, None, None)  # torchft cancels the timer only if it sees no exception
+
+
+@applying("abort_error")
+def raise_after_abort(module: Any) -> None:
+    """Makes the collectives of an aborted process group raise ProcessGroupAborted. `module` is torchft.process_group.
+
+    A check before each collective would not do, because other threads abort the group at any time.
+    """
+    original = module.ProcessGroupWrapper.parent.fget
+
+    def parent(group: Any) -> Any:
+        try:
+            return original(group)
+        except AssertionError:
+            if not was_configured(group):
+                raise
+        raise ProcessGroupAborted("the process group between the replicas was aborted")
+
+    replace("abort_error", module.ProcessGroupWrapper, "parent", property(parent))
 
 
 @applying("nccl_setup")
@@ -174,11 +197,15 @@ def stable_replica_id(seed: str) -> Iterator[None]:
 
 @applying("first_error_only")
 def log_first_error_only(manager: Any) -> None:
-    """Suppresses a Manager's tracebacks after the first error of a sync step."""
+    """Logs only the first error of a sync step, and an abort without its traceback."""
 
     @wrap("first_error_only", manager._logger, "exception")
     def exception(original: Any, msg: str) -> None:
-        if manager.errored() is None:
+        if manager.errored() is not None:
+            return
+        if isinstance(sys.exc_info()[1], ProcessGroupAborted):
+            manager._logger.warn(msg)
+        else:
             original(msg)
 
 

@@ -126,6 +126,11 @@ def drop_inner_group(group: Any) -> None:
     assign(group, "_pg", None)
 
 
+def was_configured(group: Any) -> bool:
+    """Returns whether a torchft process group has ever begun to connect for a quorum."""
+    return getattr(group, "_quorum_id", None) is not None
+
+
 def was_aborted(group: Any) -> bool:
     """Returns whether torchft's NCCL group has been aborted. Its own `errored` would wait for the GPU."""
     return getattr(group, "_errored", None) is not None

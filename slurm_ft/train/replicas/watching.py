@@ -6,6 +6,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.replicas import gloo, launch_order, nccl, survivors
 from slurm_ft.train.runtime import progress
@@ -17,6 +18,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     progress.observe_torchft(channel)
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", survivors.install_store)
+    after_import("torchft.process_group", torchft_patches.raise_after_abort)
     after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
     after_import("torchft.process_group", lambda module: gloo.install(module, survivors.configure_aborted))
     after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))

@@ -42,14 +42,24 @@ STACKS = {
         python=(
             "torch===2.16.0",
             "torchtitan==0.4.0",
-            # What torchtitan 0.4 imports besides the dependencies of 0.3.
+            # The dependencies of torchtitan 0.4 that 0.3 lacks, except NVIDIA's.
             "array_record==0.10.0",
             "attn_gym==0.0.17",
             "etils==1.15.0",
             "grain==0.2.18",
+            "httpcore2==2.18.4",
+            "httpx2==2.18.4",
+            "jiter==0.21.0",
+            "openai==3.77.0",
+            "openai-harmony==0.0.8",
             "portpicker==1.6.0",
+            "prime-pydantic-config==0.4.3",
+            "pyarrow==25.0.1",
+            "renderers==0.1.12",
             "spmd_types==0.3.1",
+            "tiktoken==0.14.0",
             "torch_remat==0.2.2",
+            "truststore==0.10.5",
             "zipp==4.1.2",
         ),
         headers=(

@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 import torchft
 from emulated_gpu import collectives
 from emulated_gpu.library import lib
@@ -22,7 +21,8 @@ from slurm_ft.train.recovery.jit import buffers, device_reads, store
 from slurm_ft.train.replicas import nccl, survivors, watchdog
 from slurm_ft.train.replicas.healing import barrier
 from slurm_ft.train.state.errors import InvalidState
-from tests.gpu.survivor_scenarios import FORK, TIMEOUT, Training, assert_checkpoint_holds, two_ranks
+from tests.gpu.fork_server import FORK
+from tests.gpu.trainings import TIMEOUT, Training, assert_checkpoint_holds, open_store, port_of, two_ranks
 from tests.waiting import wait_until
 
 NEVER = 3600.0
@@ -73,12 +73,12 @@ class Pair:
             FORK.Process(target=main, args=(replica,)).start()
         lighthouse = LighthouseServer("127.0.0.1:0", 2)
         for _ in range(2):
-            self._ports.put(lighthouse.address().rpartition(":")[2])
+            self._ports.put(port_of(lighthouse))
         return [self._results.get(timeout=TIMEOUT) for _ in range(results)]
 
     def manager(self, replica, model=None, before_receive=None, timeout=LONG, **options):
         """The receiver fetches only once its donor is at the barrier, or has launched the all-reduce."""
-        self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self.store = open_store()
         transport = ft.PeerTransport(LONG, host="127.0.0.1", key=bytes(32), stall=NEVER)
         transport.before_receive = before_receive or self.donor_is_ready.wait
         group = torchft.ProcessGroupNCCL(LONG)
@@ -251,7 +251,7 @@ def with_silent_peer(write, queues, is_written=True):
 
 
 def has_aborted():
-    return any(each.stopped for each in collectives.watchdogs)
+    return any(each.is_aborted for each in collectives.communicators.values())
 
 
 def survivor_finds_a_free_queue():

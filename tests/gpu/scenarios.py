@@ -1,35 +1,24 @@
-"""Scenarios for the emulated GPU. Reads them from stdin, and forks each from a process that has imported torch."""
+"""Scenarios for the emulated GPU. As a program, this module is their fork server."""
 
-import contextlib
-import json
-import multiprocessing
 import os
-import resource
 import signal
 import sys
 import tempfile
 import threading
 import weakref
-from datetime import timedelta
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
 import torch._dynamo
-import torch.distributed as dist
-import torchft
-from emulated_gpu import PERSONALITY, watchdog
+from emulated_gpu import PERSONALITY
 from emulated_gpu.library import lib
 from torch.distributed.fsdp import CPUOffload, CPUOffloadPolicy, FullyShardedDataParallel, fully_shard
 from torch.overrides import TorchFunctionMode
-from torchft.coordination import LighthouseServer
 
 from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.keeper.address import socket_path
-from slurm_ft.train import ft, keep
-from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
-from slurm_ft.train.replicas import nccl, survivors
+from slurm_ft.train import keep
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up import provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
@@ -37,27 +26,10 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.training_state import TrainingState
-from tests.gpu import queue_scenarios, survivor_scenarios
+from tests.gpu import queue_scenarios, replica_scenarios
+from tests.gpu.fork_server import FORK, TIMEOUT, die, exit_code, serve, start
+from tests.gpu.trainings import LONG, training, two_ranks
 from tests.waiting import wait_until
-
-FORK = multiprocessing.get_context("fork")
-LONG = timedelta(hours=1)
-TIMEOUT = 90
-
-
-def start(function, *args):
-    process = FORK.Process(target=function, args=args)
-    process.start()
-    return process
-
-
-def exit_code(process):
-    process.join(TIMEOUT)
-    return process.exitcode
-
-
-def die():
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def device_is_strict():
@@ -155,7 +127,7 @@ def gpu_follows_the_model(kind):
         wait_for_gpu()
         assert torch.cuda.current_device() == 0
 
-    assert survivor_scenarios.two_ranks(body) == 0
+    assert two_ranks(body) == 0
 
 
 def transfer_survives_a_killed_donor(backend):
@@ -187,33 +159,6 @@ def transfer_survives_a_killed_donor(backend):
     receiver.recv_checkpoint(0, second, 1, LONG)
     assert torch.equal(own["device"].cpu(), weights) and torch.equal(own["host"], weights)
     assert receiver.bytes_put == (0 if backend == "tcp" else receiver.bytes_received)
-
-
-@contextlib.contextmanager
-def training(mode="diloco", fragments=1, layers=2, timeout=LONG):
-    """Yields a single replica on GPU 1 that synchronizes every 4 steps."""
-    torch.cuda.set_device(1)
-    torch.manual_seed(0)
-    model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(layers))).cuda()
-    parts = [model[first::fragments] for first in range(fragments)]
-    inner = torch.optim.AdamW(model.parameters(), fused=layers > 2)
-    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
-    lighthouse = LighthouseServer("127.0.0.1:0", 1)
-    store = open_store()
-    manager = ft.Manager(
-        torchft.ProcessGroupNCCL(timeout), None, None, 1, use_async_quorum=False, rank=0, world_size=1,
-        store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1", replica_id="replica_0",
-        lighthouse_addr=f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}",
-    )  # fmt: skip
-    data = torch.ones(1, 64, device="cuda")
-
-    def backward():
-        inner.zero_grad()
-        model(data).square().mean().backward()
-
-    with DiLoCo(manager, parts, inner, outer, 4) if mode == "diloco" else LocalSGD(manager, model, inner, 4) as sync:
-        yield SimpleNamespace(model=model, optimizer=inner, manager=manager, sync=sync, backward=backward)
-    manager.shutdown(wait=False)
 
 
 def memory_estimate_matches(mode, fragments):
@@ -347,124 +292,5 @@ def keeper_resumes_exactly(mode):
     assert results.get() == results.get()
 
 
-def open_store():
-    return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-
-
-def nccl_group(patched=True, timeout=LONG):
-    torch.cuda.set_device(1)
-    if patched:
-        nccl.install(torchft.process_group, survivors.configure_aborted)
-    return torchft.ProcessGroupNCCL(timeout)
-
-
-def all_reduce(group):
-    tensor = torch.ones(1, device="cuda")
-    group.allreduce([tensor], dist.AllreduceOptions()).wait()
-    return tensor
-
-
-def group_with_peer(action, patched=True):
-    """Returns a group with a pending all-reduce. Its other member calls `action(group)` instead of joining that."""
-    messages = FORK.SimpleQueue()
-
-    def connect(address, rank):
-        group = nccl_group(patched)
-        group.configure(address, str(rank), rank, 2)
-        assert all_reduce(group).item() == 2
-        return group
-
-    def peer():
-        group = connect(messages.get(), 1)
-        messages.get()
-        action(group)
-        signal.pause()
-
-    start(peer)
-    store = open_store()
-    messages.put(address := f"127.0.0.1:{store.port}/quorum")
-    group = connect(address, 0)
-    group.test_store = store
-    all_reduce(group)
-    messages.put("go")
-    return group
-
-
-def abort_reaches_the_peers():
-    assert group_with_peer(lambda group: group.abort()).errored()  # waits for the stream
-
-
-def peer_dies(patched, monitoring):
-    """The abort comes after torch's watchdog has seen the error. Its delays are set to zero."""
-    os.environ.update(TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="0", TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC="0")
-    os.environ.update(TORCH_NCCL_ASYNC_ERROR_HANDLING="3", TORCH_NCCL_ENABLE_MONITORING=monitoring)
-    watchdog.Watchdog(None)  # that of the replica's default group
-    group = group_with_peer(lambda _: die(), patched)
-    assert watchdog.dump_signal.wait(TIMEOUT)
-    group.abort()
-    for thread in threading.enumerate():
-        if thread.name.endswith(("(_run)", "(_monitor)")):
-            thread.join()
-    assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
-
-
-def network_error_is_retried():
-    """No process dies, so only slurm-ft's watchdog can end the collective."""
-    survivors.install(torchft.manager, {}, lambda *args, **fields: None)
-    nccl_group()
-    with training(timeout=timedelta(seconds=2)) as run:
-        for step in range(8):
-            if step == 7:
-                run.manager._pg.parent._reduce = mock.Mock(side_effect=RuntimeError("link down"))
-            run.backward()
-            run.optimizer.step()
-        assert run.manager.current_step() == 2 < run.manager.syncs
-
-
-def failed_collective_leaves_no_timer():
-    group = nccl_group(timeout=timedelta(seconds=0.5))
-    with pytest.raises(AssertionError, match="not initialized"):
-        all_reduce(group)
-    expired = threading.Event()
-    with torchft.futures.context_timeout(expired.set, timedelta(seconds=0.6)):  # timers expire in order
-        expired.wait()
-    assert group.errored() is None
-
-
-def setup_with_a_lost_member_is_abandoned():
-    group = nccl_group()
-    store = open_store()
-    watched = survivors.WatchedManager(group)
-    watched.on_quorum(["self", "lost"])
-
-    def report_loss():
-        store.wait(["first/unique_id"])
-        watched.abort_member("lost")
-
-    threading.Thread(target=report_loss).start()
-    with pytest.raises(ConnectionAbortedError):
-        watched.configure(group.configure, f"127.0.0.1:{store.port}/first", "0", 0, 2)
-    watched.on_quorum(["self"])
-    watched.configure(group.configure, f"127.0.0.1:{store.port}/second", "0", 0, 1)
-    assert all_reduce(group).item() == 1 and group.errored() is None
-
-
-def run_scenario(log, name, *args):
-    os.setpgid(0, 0)
-    with open(log, "a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    try:
-        (vars(survivor_scenarios) | vars(queue_scenarios) | globals())[name](*args)
-    finally:
-        for child in FORK.active_children():
-            child.kill()
-
-
 if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    for line in sys.stdin:
-        scenario = start(run_scenario, *json.loads(line))
-        print(json.dumps(exit_code(scenario)), flush=True)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(scenario.pid, signal.SIGKILL)
+    serve(vars(replica_scenarios) | vars(queue_scenarios) | globals())

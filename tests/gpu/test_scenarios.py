@@ -1,22 +1,14 @@
-"""The keeper, the transports and NCCL failures on the emulated GPU. Each scenario runs in one personality."""
+"""The keeper, the transports and ROCm's queues on the emulated GPU. Each scenario runs in one personality."""
 
 import contextlib
 import functools
-import json
-import signal
-import subprocess
-import sys
 
 import pytest
 
-from slurm_ft.agent.environ import rank_environment
-from slurm_ft.core import known_errors
 from tests.gpu.environment import VIOLATION, emulated_gpu
+from tests.gpu.fork_server import Server
 from tests.local.running import environment
 from tests.native import toolchain
-from tests.unit.agent.rank_environments import CONTEXT
-
-MONITORING_IN_A_RANK = rank_environment({}, CONTEXT, {}).get("TORCH_NCCL_ENABLE_MONITORING", "1")
 
 
 @pytest.fixture(scope="module")
@@ -27,11 +19,7 @@ def server():
         def start(personality):
             environ = environment() | emulated_gpu(personality, driver=True)
             toolchain.library("fabric")
-            command = [sys.executable, "-m", "tests.gpu.scenarios"]
-            pipe = subprocess.PIPE
-            return stack.enter_context(
-                subprocess.Popen(command, cwd=toolchain.ROOT, env=environ, stdin=pipe, stdout=pipe, text=True)
-            )
+            return stack.enter_context(Server("tests.gpu.scenarios", environ))
 
         yield start
 
@@ -39,10 +27,7 @@ def server():
 @pytest.fixture
 def run(server, tmp_path):
     def run(personality, *scenario):
-        process = server(personality)
-        log = tmp_path / "scenario.log"
-        print(json.dumps([str(log), *scenario]), file=process.stdin, flush=True)
-        return json.loads(process.stdout.readline()), log.read_text()
+        return server(personality).run(tmp_path / "scenario.log", scenario)
 
     return run
 
@@ -67,17 +52,8 @@ def run(server, tmp_path):
         ("rocm", "sync_step_saves_an_upload_in_the_same_memory"),
         ("rocm", "donor_copies_into_pinned_memory"),
         ("rocm", "offer_has_the_newest_shared_weights"),
-        ("rocm", "abort_reaches_the_peers"),
-        ("rocm", "peer_dies", True, MONITORING_IN_A_RANK),
-        ("cuda", "network_error_is_retried"),
-        ("cuda", "failed_collective_leaves_no_timer"),
-        ("cuda", "setup_with_a_lost_member_is_abandoned"),
-        ("rocm", "survivor_outlives_nccl", "legacy", "forward"),
-        ("rocm", "survivor_outlives_nccl", "nccl2", "backward"),
-        ("cuda", "uncopied_buffers_are_not_exposed_to_an_abort"),
         ("cuda", "exchange_selects_its_gpu"),
         ("cuda", "small_state_takes_one_copy"),
-        ("cuda", "early_write_lets_training_continue"),
         ("rocm", "late_quorum_keeps_the_launch_order", True),
         ("rocm", "streams_share_queues", [True, False, True]),
         ("cuda", "streams_share_queues", [True, True, True]),
@@ -105,28 +81,6 @@ def run(server, tmp_path):
 def test_scenario(run, scenario):
     code, log = run(*scenario)
     assert code == 0 and VIOLATION not in log, log
-
-
-@pytest.mark.parametrize(
-    ("patched", "monitoring", "thread"), [(False, "0", "watchdog"), (True, "1", "heartbeat monitor")]
-)
-def test_torch_kills_a_survivor_without_either_protection(run, patched, monitoring, thread):
-    code, log = run("cuda", "peer_dies", patched, monitoring)
-    assert code == -signal.SIGABRT and f"the NCCL {thread} ends the process" in log, log
-
-
-@pytest.mark.parametrize("backend", ["legacy", "nccl2"])
-def test_torch_kills_a_survivor_of_its_own_replica_without_the_patch(run, backend):
-    code, log = run("rocm", "survivor_outlives_nccl", backend, "backward", False)
-    assert code != 0 and "the NCCL watchdog ends the process" in log, log
-
-
-@pytest.mark.parametrize("backend", ["legacy", "nccl2"])
-def test_hang_ends_a_rank_that_cannot_save_and_counts_as_a_network_failure(run, backend):
-    code, log = run("cuda", "hang_ends_a_rank_that_cannot_save", backend)
-    assert code == 0 and "garbage" not in log and VIOLATION not in log, log
-    assert log.endswith("a collective has timed out; this rank ends\n")
-    assert known_errors.classify({"traceback": log.splitlines()[-1]}) == known_errors.NETWORK
 
 
 @pytest.mark.parametrize(

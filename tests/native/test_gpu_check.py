@@ -16,17 +16,17 @@ NEEDS_MORE = {
 
 
 @pytest.mark.parametrize(
-    ("platform", "nccl", "only", "count"),
+    ("platform", "only", "count"),
     [
-        ("rocm", "nccl2", "^(memory|all reduce|abort|a peer|split)", 8),
-        pytest.param("rocm", "nccl2", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.long),
+        ("rocm", "^(memory|all reduce|abort|a peer|split)", 8),
+        pytest.param("rocm", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.long),
         # The part "ddp" compares step times, which load from other tests would distort.
-        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=[pytest.mark.long, pytest.mark.serial]),
+        pytest.param("cuda", "memory|titan|ddp", 6, marks=[pytest.mark.long, pytest.mark.serial]),
     ],
 )
-def test_every_check_runs_and_is_reported(platform: str, nccl: str, only: str, count: int, tmp_path: Path) -> None:
+def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
     """The stream-ordered flag needs kernels that run asynchronously, which the emulated GPU lacks."""
-    environ = emulated_gpu(platform, driver=True) | {"EMULATED_NCCL": nccl}
+    environ = emulated_gpu(platform, driver=True)
     completed = gpu_check(tmp_path, environ, "--only", only, "--timeout=400")
     table = rows(completed.stdout)
     assert completed.returncode == 0, completed.stdout + completed.stderr

@@ -6,7 +6,7 @@
 - A non-blocking copy to pinned memory arrives only when the host waits for it, so every such race is lost.
 - A graph replays kernels on the memory that it captured, and runs no Python.
 - Allocations beyond the device's memory fail.
-- A collective with a lost peer blocks its stream until it is aborted, and then leaves garbage. It alerts the watchdog.
+- A collective with a lost peer blocks its stream until it is aborted, and then leaves garbage.
 - The ranks of a replica must launch their collectives in one order.
 - On ROCm, streams take turns among GPU_MAX_HW_QUEUES in-order queues, whatever their priority. A collective blocks its
   own queue and those of the streams that wait for it, and so all later kernels, copies and events in them.
@@ -16,7 +16,8 @@ A copy to the host that does not wait for a kernel that changes its source is th
 EMULATED_GPU_COPY_RATE, in bytes per second, such copies take time, and read their source only at their end. Freeing
 the source before that, in another stream than the copy's, is a violation too.
 
-Not emulated: races between compute streams, Triton, the caching allocator, and memory shared by processes.
+Not emulated: races between compute streams, Triton, the caching allocator, and memory shared by processes. Nor are
+torch's NCCL watchdogs: tests/cuda/test_survivors.py runs the real ones.
 """
 
 import os
@@ -38,11 +39,7 @@ PERSONALITY = {
 }[os.environ["EMULATED_GPU"]]
 
 
-def log(message):
-    print(f"emulated GPU: {message}", file=sys.stderr, flush=True)
-
-
 def terminate(reason):
     """Ends the process as an uncaught C++ exception does."""
-    log(f"violation: {reason}")
+    print(f"emulated GPU: violation: {reason}", file=sys.stderr, flush=True)
     os.abort()

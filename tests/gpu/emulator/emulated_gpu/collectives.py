@@ -2,14 +2,13 @@
 
 import contextlib
 import threading
-import time
 import warnings
 
 import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from emulated_gpu import launch_order, watchdog
+from emulated_gpu import launch_order
 from emulated_gpu.library import launch, leak, lib
 
 OPERATORS = (
@@ -18,8 +17,7 @@ OPERATORS = (
 )  # fmt: skip
 AVG = 1
 PREMUL_SUM = 8
-ABORT_SECONDS = 0.5
-watchdogs = []
+ErrorType = torch._C._distributed_c10d.ErrorType
 communicators = {}
 """By the name of their group."""
 
@@ -27,20 +25,17 @@ communicators = {}
 class Communicator:
     """A collective that fails blocks until it is aborted, and then leaves garbage. NCCL raises nothing in the caller.
 
-    As over sockets, the watchdog sees a peer's death at once.
+    As over sockets, the group reports a peer's death at once.
     """
 
     def __init__(self):
-        self.watchdog = watchdog.create(self._abort_kernels)
+        self.error = ErrorType.SUCCESS
+        self.is_aborted = False
         self._stream = lib.new_stream()
         self._changed = threading.Condition()
-        self._aborting = False
-        self._freed = False
-        watchdogs.append(self.watchdog)
 
     def check_launch(self):
-        self.watchdog.check_launch(has_communicator=not self._freed)
-        if self._aborting:
+        if self.is_aborted:
             raise dist.DistBackendError("NCCL communicator was aborted")
 
     def complete(self, work):
@@ -51,7 +46,7 @@ class Communicator:
             try:
                 work.wait()
             except RuntimeError as error:
-                self.watchdog.on_error(error)
+                self.error = ErrorType.TIMEOUT if "Timed out" in str(error) else ErrorType.COMM_ERROR
                 return
             with self._changed:
                 done.append(True)
@@ -59,7 +54,7 @@ class Communicator:
 
         threading.Thread(target=wait, daemon=True).start()
         with self._changed:
-            self._changed.wait_for(lambda: done or self._aborting)
+            self._changed.wait_for(lambda: done or self.is_aborted)
         return bool(done)
 
     @contextlib.contextmanager
@@ -75,14 +70,8 @@ class Communicator:
             lib.end_task(task)
 
     def abort(self):
-        self.watchdog.on_abort()
-        self._abort_kernels()
-        time.sleep(ABORT_SECONDS)
-        self._freed = True
-
-    def _abort_kernels(self):
         with self._changed:
-            self._aborting = True
+            self.is_aborted = True
             self._changed.notify_all()
 
 
@@ -131,7 +120,7 @@ def abort(group, original=dist.ProcessGroup.abort):
 def get_error(backend):
     groups = [group for group in list(dist.distributed_c10d._world.pg_map) if group.group_name in communicators]
     owner = next((group for group in groups if group._get_backend(torch.device("cuda")) is backend), None)
-    return watchdog.ErrorType.SUCCESS if owner is None else communicator_of(owner).watchdog.error
+    return ErrorType.SUCCESS if owner is None else communicator_of(owner).error
 
 
 def record_launch(group):

@@ -1,5 +1,6 @@
 """The communicator beneath torchft's ProcessGroupNCCL. Its timers, `abort` and `errored` remain torchft's own."""
 
+import contextlib
 import os
 import queue
 import threading
@@ -13,16 +14,12 @@ import torch.distributed as dist
 from emulated_gpu import PERSONALITY, launch_order, terminate
 from emulated_gpu.collectives import completed_future, host_view
 from emulated_gpu.library import launch, leak, lib
-from emulated_gpu.watchdog import Watchdog
 
-WATCHDOG_TIMEOUT = timedelta(minutes=10)
+GLOO_TIMEOUT = timedelta(minutes=10)
 
 
 class Communicator:
-    """A non-blocking NCCL communicator, with the worst behavior of each network.
-
-    As over sockets, the watchdog sees a peer's death at once. As over InfiniBand, a peer's abort goes unnoticed.
-    """
+    """A non-blocking NCCL communicator. As over InfiniBand, a peer's death or abort goes unnoticed."""
 
     def __init__(self, store, rank, size, quorum):
         if PERSONALITY.hip and os.environ.get("HSA_NO_SCRATCH_RECLAIM") != "1":  # as RCCL does with older firmware
@@ -35,8 +32,6 @@ class Communicator:
         self._aborted = False
         self._queue = queue.Queue()
         self._pending = {}
-        self._failed = False
-        self._watchdog = Watchdog(self.abort)
         if rank:
             store.get("unique_id")
         else:
@@ -44,15 +39,11 @@ class Communicator:
         threading.Thread(target=self._run, args=(store.clone(), rank, size), daemon=True).start()
 
     def _run(self, store, rank, size):
-        try:
-            gloo = leak(dist.ProcessGroupGloo(store, rank, size, WATCHDOG_TIMEOUT))
+        with contextlib.suppress(RuntimeError):  # the pending collectives then block until the abort
+            gloo = leak(dist.ProcessGroupGloo(store, rank, size, GLOO_TIMEOUT))
             self._connected.set()
             while task := self._queue.get():
                 self._reduce(gloo, *task)
-        except RuntimeError as error:
-            if self._connected.is_set():
-                self._failed = True
-                self._watchdog.on_error(error)
 
     def _reduce(self, gloo, task, total, options):
         if self._aborted:
@@ -102,12 +93,11 @@ class Communicator:
         return SimpleNamespace(
             wait=wait,
             get_future=lambda: completed_future(tensors),
-            is_completed=lambda: self._failed or task not in self._pending,  # as in WorkNCCL, an error counts
+            is_completed=lambda: task not in self._pending,
         )
 
     def abort(self):
         """Unblocks the streams. Unfinished collectives leave garbage."""
-        self._watchdog.stopped = True
         with self._mutex:
             self._aborted = True
             self._queue.put(None)

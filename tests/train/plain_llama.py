@@ -38,15 +38,25 @@ def rotate(heads, positions):
     return torch.cat([even * angles.cos() - odd * angles.sin(), even * angles.sin() + odd * angles.cos()], dim=-1)
 
 
-def attend(fused, positions):
+def attend(fused, positions, documents):
     query, key, value = fused.unflatten(-1, (-1, 3, HEAD_SIZE)).transpose(1, 2).unbind(-2)
     scores = rotate(query, positions) @ rotate(key, positions).mT / math.sqrt(HEAD_SIZE)
     is_future = torch.ones_like(scores, dtype=torch.bool).triu(1)
-    return (scores.masked_fill(is_future, -math.inf).softmax(-1) @ value).transpose(1, 2).flatten(2)
+    is_foreign = documents[:, None, :, None] != documents[:, None, None, :]
+    return (scores.masked_fill(is_future | is_foreign, -math.inf).softmax(-1) @ value).transpose(1, 2).flatten(2)
 
 
-def logits(weights, tokens, positions):
-    """`positions` count from the start of each token's document."""
+def with_separate_gates(weights):
+    """torchtitan 0.4 stacks the first two matrices of a feed-forward layer."""
+    result = dict(weights)
+    for name in [name for name in weights if "w13" in name]:
+        result[name.replace("w13", "w1")], result[name.replace("w13", "w3")] = result.pop(name)
+    return result
+
+
+def logits(weights, tokens, positions, documents):
+    """A token attends to the earlier tokens that have its number in `documents`."""
+    weights = with_separate_gates(weights)
 
     def linear(name, inputs):
         return inputs @ weights[f"{name}.weight"].T
@@ -57,7 +67,7 @@ def logits(weights, tokens, positions):
     hidden = weights["tok_embeddings.weight"][tokens]
     for layer in (f"layers.{index}" for index in range(LAYERS)):
         fused = linear(f"{layer}.attention.qkv_linear.wqkv", norm(f"{layer}.attention_norm", hidden))
-        hidden = hidden + linear(f"{layer}.attention.wo", attend(fused, positions))
+        hidden = hidden + linear(f"{layer}.attention.wo", attend(fused, positions, documents))
         normed = norm(f"{layer}.ffn_norm", hidden)
         gate = functional.silu(linear(f"{layer}.feed_forward.w1", normed))
         hidden = hidden + linear(f"{layer}.feed_forward.w2", gate * linear(f"{layer}.feed_forward.w3", normed))
@@ -75,9 +85,9 @@ def learning_rate(step, steps):
 
 
 def train_step(weights, optimizer, batches, rate):
-    tokens, positions, labels = map(torch.cat, zip(*batches, strict=True))
+    *inputs, labels = map(torch.cat, zip(*batches, strict=True))
     optimizer.zero_grad()
-    functional.cross_entropy(logits(weights, tokens, positions).flatten(0, 1), labels.flatten()).backward()
+    functional.cross_entropy(logits(weights, *inputs).flatten(0, 1), labels.flatten()).backward()
     torch.nn.utils.clip_grad_norm_(weights.values(), MAX_NORM)
     optimizer.param_groups[0]["lr"] = rate
     optimizer.step()
@@ -85,7 +95,7 @@ def train_step(weights, optimizer, batches, rate):
 
 def unfused(weights):
     """Returns the weights as in a checkpoint, which has separate matrices for queries, keys and values."""
-    result = dict(weights)
+    result = with_separate_gates(weights)
     for name in [name for name in weights if "wqkv" in name]:
         matrices = result.pop(name).unflatten(0, (-1, 3, HEAD_SIZE)).unbind(1)
         for part, matrix in zip(("wq", "wk", "wv"), matrices, strict=True):

@@ -13,13 +13,29 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.titan.trainer import Trainer
 
 WRAPPER = "_checkpoint_wrapped_module."
+V0_4 = upstream.__name__.endswith("v0_4")
 
 
 def shard(tensor):
     return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach().to("cpu", copy=True)
+
+
+def sharded_dimension(parameter):
+    placements = parameter.placements if isinstance(parameter, DTensor) else ()
+    return next((placement.dim for placement in placements if placement.is_shard()), 0)
+
+
+def plain_batch(batch):
+    """Returns the tokens, positions, documents and labels. With SDPA, only torchtitan 0.4 separates documents."""
+    if V0_4:
+        documents = (batch.positions == 0).cumsum(0)
+        return [shard(tensor)[None] for tensor in (batch.input, batch.positions, documents, batch.labels)]
+    inputs, labels = batch
+    return [shard(tensor) for tensor in (inputs["input"], inputs["positions"], torch.zeros_like(labels), labels)]
 
 
 class Recorder:
@@ -39,6 +55,8 @@ class Recorder:
     def write(self, kind, **fields):
         now = time.monotonic_ns()
         partial = self.folder / "partial"
+        if "weights" in fields:
+            fields["sharded_along"] = {name: sharded_dimension(parameter) for parameter, name in self.names.items()}
         torch.save({"kind": kind, "time": now, "replica": self.replica, **fields}, partial)
         partial.rename(self.folder / f"{now:020}.pt")
 
@@ -109,8 +127,7 @@ def record(trainer):
     start_quorum = trainer.manager.start_quorum
 
     def record_batch(batch):
-        inputs, labels = batch
-        recorder.on_batch((shard(inputs["input"]), shard(inputs["positions"]), shard(labels)))
+        recorder.on_batch(plain_batch(batch))
         return batch
 
     def start_and_record_quorum(*args, **kwargs):
@@ -133,8 +150,11 @@ def recorded(config):
 
     Trainer.train = record_and_train
     # With the stock 1e-8, AdamW would magnify the rounding error of a gradient that happens to be near zero.
-    [group] = config.optimizer.param_groups
-    group.optimizer_kwargs |= {"lr": 2e-3, "eps": 1e-5}
+    if V0_4:
+        config.optim.optimizer.optimizers[0].eps = 1e-5
+    else:
+        config.optimizer.param_groups[0].optimizer_kwargs["eps"] = 1e-5
+    upstream.set_learning_rate(config, 2e-3)
     return config
 
 
@@ -146,6 +166,10 @@ def paced_llama3_8b(seq_len=32):
     """The stock config in small, with the schedule of the debug model. It also runs on the CUDA rig."""
     config = narrow_llama.paced_llama3_8b_tiny(seq_len)
     config.training.mixed_precision_param = "float32"
-    config.lr_scheduler.warmup_steps = 2
-    config.lr_scheduler.decay_ratio = 0.8
+    if V0_4:  # the rig runs only kernels that the CPU has
+        config.model.local_compile_regions = []
+        upstream.unfuse_accumulation(config.model)
+    schedule = (config.optim if V0_4 else config).lr_scheduler
+    schedule.warmup_steps = 2
+    schedule.decay_ratio = 0.8
     return recorded(config)

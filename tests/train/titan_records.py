@@ -22,8 +22,10 @@ def read_attempt(folder):
         record = parts[0] | {"time": max(part["time"] for part in parts)}
         assert all(part["kind"] == record["kind"] for part in parts), f"the ranks in {folder} took different paths"
         if "weights" in record:
-            names = record["weights"]
-            record["weights"] = {name: torch.cat([part["weights"][name] for part in parts]) for name in names}
+            record["weights"] = {
+                name: torch.cat([part["weights"][name] for part in parts], dimension)
+                for name, dimension in record["sharded_along"].items()
+            }
         if "batches" in record:
             record["batches"] = [batch for part in parts for batch in part["batches"]]
         if "adamw" in record:

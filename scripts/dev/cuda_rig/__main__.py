@@ -15,7 +15,8 @@ from cuda_rig import builds, findings, machine, packages
 
 PARTS = {
     "rig": "tests/cuda/test_rig.py",
-    "ranks": "tests/cuda/test_ranks.py",
+    "forks": "tests/cuda/test_forks.py",
+    "survivors": "tests/cuda/test_survivors.py",
     "titan": "tests/cuda/test_titan.py",
     "programs": "tests/cuda/test_programs.py",
     "check": "tests/cuda/test_training_check.py",

@@ -1,7 +1,9 @@
 """Scenarios in which NCCL fails. They run without an agent, so only torch or slurm-ft's patches can end a process."""
 
 import contextlib
+import gc
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -293,11 +295,43 @@ def network_error_is_retried():
     assert [exit_code(each) for each in replicas] == [0, 0]
 
 
-def failed_collective_leaves_no_timer():
+def group_of_one():
     patch()
     store = open_store()
     group = torchft.ProcessGroupNCCL(LONG)
     group.configure(f"127.0.0.1:{store.port}/quorum", "0", 0, 1)
+    group.test_store = store
+    return group
+
+
+def launches_race_with_two_aborts():
+    """As when a timer and the controller abort at once. The rig notices any use of the freed communicator."""
+    os.environ["RIG_RELEASE_MS"] = "200"
+    group = group_of_one()
+    aborts = [threading.Thread(target=group.abort) for _ in range(2)]
+    for thread in aborts:
+        thread.start()
+    with pytest.raises(RuntimeError, match="aborted"):
+        while True:
+            all_reduce(group)
+    for thread in aborts:
+        thread.join()
+
+
+def work_outlives_its_group():
+    group = group_of_one()
+    torch.cuda._sleep(200_000_000)  # so the all-reduce is pending at the abort
+    work = group.parent.allreduce([torch.ones(1, device="cuda")], dist.AllreduceOptions())
+    group.abort()
+    gc.collect()
+    try:
+        work.wait()
+    except RuntimeError as error:  # in freed memory, it would find garbage for a GPU or a stream
+        assert re.match("NCCL (operation failed|communicator was aborted)", str(error)), error
+
+
+def failed_collective_leaves_no_timer():
+    group = group_of_one()
     group.set_timeout(timedelta(seconds=0.5))
     with pytest.raises(RuntimeError, match="device type cpu"):
         group.allreduce([torch.ones(1)], dist.AllreduceOptions())
@@ -309,7 +343,7 @@ def failed_collective_leaves_no_timer():
 
 def setup_with_a_lost_member_is_abandoned():
     patch()
-    torch.cuda.set_device(1)
+    torch.cuda.set_device(1)  # not the GPU that nccl2 would derive from rank 0
     group = torchft.ProcessGroupNCCL(LONG)
     store = open_store()
     watched = survivors.WatchedManager(group)

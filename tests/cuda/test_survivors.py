@@ -13,9 +13,11 @@ from tests.gpu.fork_server import Server
 from tests.local.running import environment
 from tests.unit.agent.rank_environments import CONTEXT
 
-BACKENDS = ("legacy", "nccl2")
+needs_legacy = pytest.mark.skipif("config.getoption('--cuda-stack') == 'newest'", reason="torch 2.16 has only nccl2")
+BACKENDS = (pytest.param("legacy", marks=needs_legacy), "nccl2")
 MONITORING_IN_A_RANK = rank_environment({}, CONTEXT, {}).get("TORCH_NCCL_ENABLE_MONITORING", "1")
 SETTINGS = {
+    "MALLOC_PERTURB_": "165",  # freed memory becomes garbage
     "RIG_PEER_ERRORS": "1",  # as over sockets, NCCL reports a lost peer
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # torch and slurm-ft would both delay the end of a rank
 }
@@ -60,6 +62,7 @@ def test_torch_kills_a_survivor_of_its_own_replica_without_the_patch(run, backen
     assert WATCHDOG_ENDS_THE_PROCESS[backend] in log, log
 
 
+@needs_legacy
 def test_uncopied_buffers_are_not_exposed_to_an_abort(run):
     run("uncopied_buffers_are_not_exposed_to_an_abort")
 
@@ -79,10 +82,12 @@ def test_hang_ends_a_rank_that_cannot_save_and_counts_as_a_network_failure(run, 
 # Between replicas
 
 
+@needs_legacy
 def test_survivor_outlives_another_replica(run):
     run("peer_dies", True, MONITORING_IN_A_RANK)
 
 
+@needs_legacy
 @pytest.mark.parametrize(
     ("patched", "monitoring", "message"),
     [
@@ -103,6 +108,14 @@ def test_network_error_is_retried(run):
     log = run("network_error_is_retried")
     assert "remote process exited or there was a network error" in log, log
     assert re.search("replica_1.* made no progress", log), log
+
+
+def test_abort_is_safe_from_any_thread(run):
+    run("launches_race_with_two_aborts")
+
+
+def test_work_outlives_its_aborted_group(run):
+    run("work_outlives_its_group")
 
 
 def test_failed_collective_leaves_no_timer(run):

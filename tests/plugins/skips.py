@@ -13,6 +13,7 @@ EXPECTED = (
     r"pyslurm is not installed$",
     r"torchtitan 0\.3 parses these options itself$",
     r"needs torchtitan 0\.4$",
+    r"torch 2\.16 has only nccl2$",
     r".* has no --stepmgr$",
     r"no nccl\.h here",
     # These come from Debian experimental and sid, which change daily.

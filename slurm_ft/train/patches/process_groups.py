@@ -1,4 +1,4 @@
-"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py.
+"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py and replicas/nccl2.py.
 
 Importable without torch.
 """
@@ -25,6 +25,17 @@ def around_creation(module: Any, create: Callable[[Callable[[], Any]], Any]) -> 
     wrap("nccl_errors", module, "_new_process_group_helper")(wrapper)
     if hasattr(module.ProcessGroup, "split_group"):
         wrap("nccl_errors", module.ProcessGroup, "split_group")(wrapper)
+
+
+@applying("nccl2_device")
+def default_nccl2_device(backend: type, device: Callable[[], Any]) -> None:
+    """Binds a new nccl2 backend to `device()`, unless that is None or the caller has passed a `device_id`."""
+
+    @wrap("nccl2_device", backend, "__init__")
+    def initialize(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        if (default := device()) is not None:
+            kwargs.setdefault("device_id", default)
+        original(self, *args, **kwargs)
 
 
 def nccl_groups() -> list[Any]:

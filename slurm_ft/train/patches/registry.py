@@ -167,6 +167,11 @@ PATCHES = {
         reason="Turns off torch's handling of NCCL errors. slurm-ft ends the rank instead, once it has saved.",
         without="torch may end a survivor before it has written its just-in-time checkpoint",
     ),
+    "nccl2_device": _torch(
+        target="ProcessGroupNCCL2.__init__",
+        reason="Binds torchft's group to the rank's current GPU. Only from torch 2.16 on.",
+        without="torchft's group may be bound to another rank's GPU, and cannot connect",
+    ),
     "env_rendezvous": _torch(
         target="the env:// rendezvous handler",
         reason="Gives each init_process_group() its own prefix in the replica's store.",

@@ -28,6 +28,9 @@ _EXPORTED_BY = {
 class ProcessGroupAborted(RuntimeError):
     """A collective was called on a torchft process group between its abort and the next quorum."""
 
+    def __init__(self, message: str = "the process group between the replicas was aborted") -> None:
+        super().__init__(message)
+
 
 @applying("subclasses")
 def substitute_classes(*subclasses: type) -> None:
@@ -108,7 +111,7 @@ def raise_after_abort(module: Any) -> None:
         except AssertionError:
             if not was_configured(group):
                 raise
-        raise ProcessGroupAborted("the process group between the replicas was aborted")
+        raise ProcessGroupAborted
 
     replace("abort_error", module.ProcessGroupWrapper, "parent", property(parent))
 

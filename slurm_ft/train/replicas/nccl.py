@@ -6,7 +6,7 @@ handling, and connects in a thread that can be left behind. torchft's timers and
 
 The thread is abandoned when a member is lost or cannot connect, or after SETUP_TIMEOUT. Unless the user has changed
 that variable, later groups get a shorter limit (setup_limit.py). RCCL 2.27.7 blocks while it connects, so an abandoned
-thread may keep a core busy. torchft uses torch's original NCCL backend, even where nccl2 is the default.
+thread may keep a core busy.
 
 Importing this module needs only the standard library.
 """
@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.replicas import nccl2
 from slurm_ft.train.replicas.abort_relay import AbortRelay
 from slurm_ft.train.replicas.setup_limit import SetupLimit, limit_of
 from slurm_ft.train.runtime.stopping import nccl_errors
@@ -117,7 +118,7 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     group = None
     try:
         torch.cuda.set_device(device)
-        group = create()
+        group = nccl2.adapted(create)
         stream = torch.cuda.Stream()  # does not wait for the kernels of the training step
         with torch.cuda.stream(stream):
             group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()

@@ -74,6 +74,7 @@ void release(ncclComm_t comm) {
     }
     comm->is_freed = true;
     trace(comm, "freed");
+    std::this_thread::sleep_for(std::chrono::milliseconds(setting("RIG_RELEASE_MS")));
 }
 
 ncclResult_t explain(ncclResult_t error, const char* text) {

@@ -84,7 +84,10 @@ class Workload:
             self.device = torch.device("cuda", first + _number("LOCAL_RANK"))
             torch.cuda.set_device(self.device)
         torch.set_num_threads(1)
-        dist.init_process_group("nccl" if self.task.uses_gpu else "gloo")
+        # From torch 2.15 on, a group without `device_id` is bound to the GPU LOCAL_RANK.
+        has_other_gpu = self.task.uses_gpu and self.device.index != _number("LOCAL_RANK")
+        backend = "nccl" if self.task.uses_gpu else "gloo"
+        dist.init_process_group(backend, device_id=self.device if has_other_gpu else None)
 
     def model(self, dropout: float = 0.1) -> Model:
         """All ranks get the same weights, and then their own random numbers."""

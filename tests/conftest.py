@@ -63,4 +63,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--slurm-root", default="", metavar="DIR", help="run the cluster tests on the Slurm in DIR/bin and DIR/sbin"
     )
-    parser.addoption("--cuda-stack", default="default", help="the versions for tests/cuda, from cuda_rig/packages.py")
+    parser.addoption("--cuda-stack", default="", help="the versions for tests/cuda, from cuda_rig/packages.py")

@@ -17,7 +17,7 @@ def rig_variables(pytestconfig, tmp_path_factory):
     """The environment variables that activate the rig. Builds it if necessary, which takes two minutes."""
     if platform.machine() != "x86_64" or not shutil.which("g++"):
         pytest.skip("the CUDA rig needs x86-64 and g++")
-    stack = packages.STACKS[pytestconfig.getoption("--cuda-stack")]
+    stack = packages.STACKS[pytestconfig.getoption("--cuda-stack") or "default"]
     return machine.assemble(tmp_path_factory.mktemp("rig"), stack)
 
 

@@ -2,7 +2,6 @@
 
 import re
 import textwrap
-import warnings
 
 from slurm_ft import Run
 from tests.cuda.rig import ROOT
@@ -47,16 +46,24 @@ def plain_model(steps, ranks):
     return model
 
 
-def assert_model_of_plain_pytorch(run_folder, steps, ranks):
+LOAD_FINAL_MODEL = """
+import torch, torch.distributed.checkpoint as dcp
+state = {"model": torch.load("weights.pt")}
+dcp.load(state, checkpoint_id="run/checkpoints/final")
+torch.save(state["model"], "weights.pt")
+"""
+"""Runs on the rig, because pytest's torch cannot read the checkpoints of a much newer one."""
+
+
+def assert_model_of_plain_pytorch(rig, steps, ranks):
+    """Judges the final model of the run folder `run`."""
     import torch
-    import torch.distributed.checkpoint as dcp
 
     expected = plain_model(steps, ranks).state_dict()
-    state = {"model": {name: torch.full_like(tensor, torch.nan) for name, tensor in expected.items()}}
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "torch.distributed is disabled")
-        dcp.load(state, checkpoint_id=run_folder / "checkpoints" / "final")
-    torch.testing.assert_close(state["model"], expected)
+    file = rig.folder / "weights.pt"
+    torch.save({name: torch.full_like(tensor, torch.nan) for name, tensor in expected.items()}, file)
+    rig.call("python", "-c", LOAD_FINAL_MODEL)
+    torch.testing.assert_close(torch.load(file), expected)
 
 
 def incidents(run_folder):

@@ -65,7 +65,7 @@ def test_forks_during_heals_aborts_and_background_saves(rig, run_forking):
     faults = templates.fault(templates.KILL, 6, 1), templates.fault(templates.ABORT, 11, 0)
     shape = "--replicas=2", "--min-replicas=2", "--ranks-per-node=2", "--save-every=4"
     run_forking(templates.with_faults("train_fsdp.py", *faults), *shape, arguments=["16"])
-    templates.assert_model_of_plain_pytorch(rig.folder / "run", steps=16, ranks=4)
+    templates.assert_model_of_plain_pytorch(rig, steps=16, ranks=4)
     assert [each.source for each in templates.incidents(rig.folder / "run") if each.cause == "SIGKILL"] == ["peer"]
 
 

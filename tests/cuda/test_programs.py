@@ -30,7 +30,7 @@ def test_replicas_heal_and_resume_from_disk(rig, template):
     (rig.folder / "train.py").write_text(program.replace("blocking=False", "blocking=True"))
     options = "--replicas=2", "--min-replicas=2", "--save-every=10"
     output = rig.call(*LOCAL_RUN, *options, "--", "python", "train.py", "24", base=environment())
-    templates.assert_model_of_plain_pytorch(rig.folder / "run", steps=24, ranks=4)
+    templates.assert_model_of_plain_pytorch(rig, steps=24, ranks=4)
     assert "resumed from a peer" in output, output
     votes = [vote.data for vote in logged(rig.folder / "run/events.jsonl", Kind.COMMIT, 0)]
     assert min(vote["step"] for vote in votes if vote["attempt"] == 2) == 10
@@ -47,7 +47,7 @@ def test_training_mesh_heals_a_replica(rig, cluster):
     (rig.folder / "train.py").write_text(program.replace("requeue=True", "requeue=True, shared=True"))
     options = "--cluster=slurm", "--gpus=2", "--steps=20", "--min-replicas=2", "--run-dir=run"
     rig.call("python", "train.py", *options, base=cluster.environ)
-    templates.assert_model_of_plain_pytorch(rig.folder / "run", steps=20, ranks=4)
+    templates.assert_model_of_plain_pytorch(rig, steps=20, ranks=4)
     [incident] = templates.incidents(rig.folder / "run")
     assert (incident.replica, incident.cause, incident.source) == (1, "SIGKILL", "peer")
 
@@ -103,7 +103,7 @@ def test_replica_with_a_dead_link_moves_to_the_spare(rig, short_folder):
         cluster.cut(job.until(Kind.AGENT_JOINED, 1).data["host"], interface="hsn0")
         (rig.folder / "cut").touch()
         assert job.until(Kind.RUN_ENDED).data["code"] == 0
-    templates.assert_model_of_plain_pytorch(job.run_folder, steps=20, ranks=3)
+    templates.assert_model_of_plain_pytorch(rig, steps=20, ranks=3)
     assert [start.replica for start in job.events(Kind.RANKS_STARTED)[3:]] == [1]
     assert job.events(Kind.AGENT_JOINED, 1)[-1].data["host"] == "node4"
     assert "AssertionError" not in job.logs()

@@ -20,6 +20,7 @@ GROUPS = {
         "cluster/test_fast_links.py",
         "cluster/test_site_check.py",
         "train/test_cards.py",
+        "cuda/test_programs.py::test_replica_with_a_dead_link",
     ),
     # These share a build or an installation.
     "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
@@ -62,7 +63,8 @@ class Batch(NamedTuple):
 
 
 def stage_of(item):
-    if os.environ.get("SLURM_FT_TEST_REAL_ROCM"):  # scripts/dev/rocm_check has no tiers, and stages would idle workers
+    is_check = os.environ.get("SLURM_FT_TEST_REAL_ROCM") or item.config.getoption("--cuda-stack", "")
+    if is_check:  # rocm_check and cuda_check have no tiers, and stages would idle workers
         return Stage.REST
     if is_long(item):
         return Stage.LONG

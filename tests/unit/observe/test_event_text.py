@@ -11,6 +11,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.event_text import describe_source
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from tests.histories import History, failed_run, healed_run, write_run
 
 
@@ -114,6 +115,8 @@ def after_kill():
         (GLOO, 0, 11, None),
         (NCCL, 0, 11, None),
         ("process_group_abort", 0, 11, None),
+        ("RuntimeError: aborted", 0, 11, None),
+        (f"ProcessGroupAborted: {ProcessGroupAborted()}", 0, 9, "an aborted collective"),
         ("DistBackendError: NCCL communicator was aborted on rank 0.", 0, 11, None),
         ("ConnectionAbortedError: a member of this quorum was lost", 0, 9, "that a member of this quorum was lost"),
         (GLOO, 0, 9, "a lost peer (Connection closed by peer)"),

@@ -7,6 +7,7 @@ import os
 import pytest
 
 from slurm_ft.core import vote_errors
+from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from slurm_ft.train.replicas import setup_limit
 from slurm_ft.train.runtime.progress import describe_error
 
@@ -31,6 +32,13 @@ def test_the_cause_of_an_nccl_error_is_kept(kind, cause, is_local):
 def test_a_file_system_error_is_no_failed_link(number, is_communication):
     text = describe_error(OSError(number, os.strerror(number)))
     assert bool(vote_errors.COMMUNICATION.search(text)) is is_communication
+
+
+@pytest.mark.parametrize("error", [ProcessGroupAborted(), RuntimeError("aborted")])
+def test_an_abort_is_no_cause(error):
+    text = describe_error(error)
+    assert vote_errors.specificity(text) == 0
+    assert not vote_errors.is_local(text)
 
 
 def test_the_time_to_connect_follows_earlier_setups():

@@ -241,6 +241,8 @@ FOREIGN = (
     "terminate called",
     "Requested node",
     "Bypassing sacct",
+    "Received a dump signal",
+    "setSequenceNumberForGroup",
 )
 
 

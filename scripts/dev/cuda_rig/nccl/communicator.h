@@ -24,6 +24,7 @@ struct ncclComm {
     int size = 0;
     int device = 0;
     bool is_blocking = true;
+    int nodes = 1;
     std::vector<std::array<int, rig::CHANNELS>> sockets = {};  // by peer
 
     std::atomic<ncclResult_t> error = ncclSuccess;

@@ -171,6 +171,11 @@ std::string Operation::description() const {
            std::to_string(type);
 }
 
+size_t Operation::bytes_per_rank() const {
+    bool is_divided = kind == Kind::ALL_REDUCE || kind == Kind::REDUCE || kind == Kind::BROADCAST;
+    return part_bytes(*this) / (is_divided ? comm->size / comm->nodes : 1);
+}
+
 void run_kernel(const std::vector<Operation>& operations) {
     ncclComm_t comm = operations.front().comm;
     if (!is_valid(comm)) return;  // a graph can outlive it

@@ -20,6 +20,8 @@ struct Operation {
 
     bool is_message() const { return kind == Kind::SEND || kind == Kind::RECEIVE; }
     std::string description() const;
+    // The bytes that fall to one rank of a node. It sends that many to other nodes.
+    size_t bytes_per_rank() const;
 };
 
 // Runs the operations of one ncclGroupEnd on one communicator.

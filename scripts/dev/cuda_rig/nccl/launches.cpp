@@ -1,5 +1,6 @@
 // Collects the operations of a group, and launches one kernel for each communicator at its end.
 #include <algorithm>
+#include <thread>
 #include <utility>
 
 #include "kernels.h"
@@ -36,7 +37,11 @@ bool connect_routes(ncclComm_t comm, const Operations& operations) {
 ncclResult_t launch_kernel(const Operations& operations) {
     ncclComm_t comm = operations.front().comm;
     cudaStream_t stream = operations.front().stream;
+    Recorded recorded(comm->nodes > 1 ? "across" : "within", stream);
+    recorded.text = operations.front().description();
+    for (const Operation& operation : operations) recorded.value += operation.bytes_per_rank();
     if (!connect_routes(comm, operations)) return ncclRemoteError;
+    std::this_thread::sleep_for(std::chrono::milliseconds(setting("RIG_LAUNCH_MS")));
     // The kernels of a communicator run in order, whatever their streams.
     bool is_ordered = !is_capturing(stream);
     if (!comm->last_kernel) cudaEventCreateWithFlags(&comm->last_kernel, cudaEventDisableTiming);

@@ -15,7 +15,8 @@ struct Member {
     int rank;
     int size;
     sockaddr_in address;
-    size_t gpu;  // equal only for the same GPU of the same node
+    size_t node;
+    int gpu;
 };
 
 struct Greeting {
@@ -23,10 +24,10 @@ struct Greeting {
     int channel;
 };
 
-size_t own_gpu() {
+size_t own_node() {
     const char* node = std::getenv("NCCL_HOSTID");
     if (!node) node = std::getenv("SLURMD_NODENAME");
-    return std::hash<std::string>()(node ? node : "") + physical_device();
+    return std::hash<std::string>()(node ? node : "");
 }
 
 // Sends all members their list once the last has arrived.
@@ -46,9 +47,15 @@ void introduce(Socket listener) {
 }
 
 bool shares_a_gpu(const std::vector<Member>& members) {
-    std::set<size_t> gpus;
-    for (const Member& member : members) gpus.insert(member.gpu);
+    std::set<std::pair<size_t, int>> gpus;
+    for (const Member& member : members) gpus.emplace(member.node, member.gpu);
     return gpus.size() < members.size();
+}
+
+int count_nodes(const std::vector<Member>& members) {
+    std::set<size_t> nodes;
+    for (const Member& member : members) nodes.insert(member.node);
+    return nodes.size();
 }
 
 // Each rank connects to the lower ranks, and accepts the higher ones.
@@ -73,6 +80,7 @@ bool connect_peers(ncclComm_t comm, const Socket& listener, const std::vector<Me
 
 ncclResult_t set_up(ncclComm_t comm, const Socket& listener, const std::vector<Member>& members) {
     if (shares_a_gpu(members)) return explain(ncclInvalidUsage, "Duplicate GPU detected");
+    comm->nodes = count_nodes(members);
     if (!connect_peers(comm, listener, members)) return explain(ncclRemoteError, "cannot connect to a peer");
     if (!gather(comm, SETUP, "ready")) return ncclRemoteError;
     std::this_thread::sleep_for(std::chrono::milliseconds(setting("RIG_SETUP_MS")));
@@ -86,7 +94,7 @@ ncclResult_t no_interface() { return explain(ncclSystemError, "no interface matc
 ncclResult_t join(ncclComm_t comm, const sockaddr_in& introducer) {
     Socket listener = Socket::listen();
     if (!listener) return no_interface();
-    Member own{comm->rank, comm->size, listener.address(), own_gpu()};
+    Member own{comm->rank, comm->size, listener.address(), own_node(), physical_device()};
     std::vector<Member> members(comm->size);
     Socket connection = Socket::connect(introducer, comm->is_aborted);
     bool is_introduced = connection.send(&own, sizeof own) &&
@@ -103,7 +111,7 @@ ncclResult_t split(ncclComm_t parent, int color, int key, ncclComm_t child, nccl
     };
     Socket listener = Socket::listen();
     if (!listener) return no_interface();
-    Member own{parent->rank, parent->size, listener.address(), own_gpu()};
+    Member own{parent->rank, parent->size, listener.address(), own_node(), physical_device()};
     auto choices = gather_values(parent, SETUP, Choice{color, key, own});
     if (!choices) return ncclRemoteError;
     if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
@@ -144,7 +152,8 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* result, int size, ncclUniqueId i
     if (cudaFree(nullptr) != cudaSuccess) return ncclUnhandledCudaError;  // creates the context
     sockaddr_in introducer;
     std::memcpy(&introducer, id.internal, sizeof introducer);
-    ncclComm_t comm = new ncclComm{rank, size, device, is_blocking(config, true)};
+    ncclComm_t comm =
+        new ncclComm{.rank = rank, .size = size, .device = device, .is_blocking = is_blocking(config, true)};
     *result = comm;
     return call(comm, [=] { return join(comm, introducer); });
 }
@@ -161,6 +170,6 @@ ncclResult_t ncclCommInitRankScalable(ncclComm_t* result, int size, int rank, in
 ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* result, ncclConfig_t* config) {
     if (!is_valid(parent)) return ncclInvalidArgument;
     *result = nullptr;
-    ncclComm_t child = new ncclComm{0, 0, parent->device, is_blocking(config, parent->is_blocking)};
+    ncclComm_t child = new ncclComm{.device = parent->device, .is_blocking = is_blocking(config, parent->is_blocking)};
     return call(parent, [=] { return split(parent, color, key, child, result); });
 }

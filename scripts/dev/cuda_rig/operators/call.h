@@ -18,6 +18,12 @@ inline bool is_written(const c10::Argument& argument) {
     return argument.alias_info() && argument.alias_info()->isWrite();
 }
 
+inline long stored_bytes(const c10::IValue& value) {
+    long bytes = 0;
+    for (const at::Tensor& tensor : tensors_in(value)) bytes += tensor.numel() * tensor.element_size();
+    return bytes;
+}
+
 // Runs an operator on CPU tensors. It holds no CUDA tensor, so it can wait in a stream.
 struct CpuKernel {
     c10::OperatorHandle op;
@@ -85,6 +91,28 @@ class Call {
         return results;
     }
 
+    bool depends_on_data() const {
+        if (schema_.name() == "aten::index") {
+            auto is_mask = [](const at::Tensor& index) { return index.element_size() == 1; };
+            return std::ranges::any_of(tensors_in(arguments_[1]), is_mask);
+        }
+        return kernel_.op.hasTag(at::Tag::data_dependent_output) || kernel_.op.hasTag(at::Tag::dynamic_output_shape);
+    }
+
+    // Returns the bytes of memory that the operator reads and writes, if it touches each element once.
+    long traffic(const Values& results) const {
+        long bytes = 0;
+        for (size_t position = 0; position < arguments_.size(); ++position) {
+            const c10::Argument& declared = schema_.arguments()[position];
+            bool is_read_and_written = is_written(declared) && !declared.is_out();
+            bytes += stored_bytes(arguments_[position]) * (is_read_and_written ? 2 : 1);
+        }
+        for (size_t position = 0; position < results.size(); ++position) {
+            if (!is_written(schema_.returns()[position])) bytes += stored_bytes(results[position]);
+        }
+        return bytes;
+    }
+
   private:
     std::optional<c10::Device> find_device() const {
         for (const c10::IValue& argument : arguments_) {
@@ -144,20 +172,17 @@ class Call {
         return values;
     }
 
-    bool depends_on_data() const {
-        if (schema_.name() == "aten::index") {
-            auto is_mask = [](const at::Tensor& index) { return index.element_size() == 1; };
-            return std::ranges::any_of(tensors_in(arguments_[1]), is_mask);
-        }
-        return kernel_.op.hasTag(at::Tag::data_dependent_output) || kernel_.op.hasTag(at::Tag::dynamic_output_shape);
-    }
-
-    // Returns results of the right shapes, from a trial on zeros. Returns nothing if the operator rejects those.
+    // Returns results of the right shapes, from a trial on made-up values. Returns nothing if the operator rejects
+    // those.
     std::optional<Values> find_shapes() const {
         bool is_in_place = kernel_.empty_outputs.empty() && std::ranges::all_of(schema_.returns(), is_written);
         if (is_in_place) return Values(schema_.returns().size());
         try {
             return kernel_(cpu_arguments(zeros_with_layout));
+        } catch (const std::exception&) {  // such as a division of integers
+        }
+        try {
+            return kernel_(cpu_arguments([](const at::Tensor& tensor) { return zeros_with_layout(tensor).fill_(1); }));
         } catch (const std::exception& error) {
             gap(schema_.name() + " has to wait for its stream: " + std::string(error.what()).substr(0, 100));
             return std::nullopt;

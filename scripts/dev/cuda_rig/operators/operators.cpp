@@ -41,8 +41,14 @@ void load_lazily(const std::string& name, cudaStream_t stream) {
 void compute(const c10::OperatorHandle& op, Values* stack) {
     static const bool loads_lazily = setting("RIG_LAZY_LOADING");
     Call call(op, torch::jit::pop(*stack, op.schema().arguments().size()));
+    Recorded recorded(call.depends_on_data() ? "sync stream" : "kernel", call.stream());
     if (loads_lazily) load_lazily(op.schema().name(), call.stream());
-    for (c10::IValue& result : call.run()) stack->push_back(std::move(result));
+    Values results = call.run();
+    if (recorded.is_shown()) {
+        recorded.text = op.schema().name();
+        recorded.value = call.traffic(results);
+    }
+    for (c10::IValue& result : results) stack->push_back(std::move(result));
 }
 
 void decompose(const c10::OperatorHandle& op, Values* stack) {
@@ -54,11 +60,14 @@ at::Tensor& copy(at::Tensor& target, const at::Tensor& source, bool non_blocking
     bool needs_kernel = is_within_gpu && target.numel() && !source._is_zerotensor();
     if (!needs_kernel) return at::native::copy_(target, source, non_blocking);
     c10::DeviceGuard guard(target.device());
+    cudaStream_t stream = c10::cuda::getCurrentCUDAStream().stream();
+    Recorded recorded("kernel", stream, stored_bytes(target) + stored_bytes(source));
+    recorded.text = "aten::copy_";
     Kernel kernel = [to = alias(target), from = alias(source)] {
         PlainCpuScope scope;
         to.copy_(from);
     };
-    C10_CUDA_CHECK(launch(c10::cuda::getCurrentCUDAStream().stream(), std::move(kernel)));
+    C10_CUDA_CHECK(launch(stream, std::move(kernel)));
     return target;
 }
 

@@ -34,6 +34,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
+    Recorded recorded("record", handle, reinterpret_cast<long>(event));
     RETURN_IF_FAILS(require_health());
     cudaStream_t stream = resolve(handle);
     if (event->time) submit(stream, [time = event->time] { *time = Clock::now(); }, Start::AT_ONCE_IF_IDLE);
@@ -57,6 +58,7 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+    Recorded call("sync event", nullptr, reinterpret_cast<long>(event));
     RETURN_IF_FAILS(require_health());
     RETURN_IF_FAILS(forbid_during_capture());
     Lock lock = lock_runtime();
@@ -76,6 +78,7 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEve
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned) {
+    Recorded recorded("wait", handle, reinterpret_cast<long>(event));
     RETURN_IF_FAILS(require_health());
     cudaStream_t stream = resolve(handle);
     Lock lock = lock_runtime();

@@ -196,6 +196,8 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 }
 
 cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t size, cudaMemcpyKind, cudaStream_t stream) {
+    bool is_transfer = is_on_device(target) != is_on_device(source);
+    Recorded recorded(is_transfer ? "transfer" : "kernel", stream, is_transfer ? size : 2 * size);
     RETURN_IF_FAILS(require_context());
     if (!is_on_device(target)) return copy_to_host(target, source, size, stream);
     if (is_pageable(source)) return copy_from_pageable(target, source, size, stream);
@@ -212,5 +214,6 @@ cudaError_t cudaMemcpy(void* target, const void* source, size_t size, cudaMemcpy
 }
 
 cudaError_t cudaMemsetAsync(void* target, int value, size_t size, cudaStream_t stream) {
+    Recorded recorded("kernel", stream, size);
     return launch(stream, [=] { std::memset(kernel_address(target), value, size); });
 }

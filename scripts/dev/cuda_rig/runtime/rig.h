@@ -24,6 +24,23 @@ char* kernel_address(const void* pointer);
 // Returns the number that this thread's GPU has on its node, whatever CUDA_VISIBLE_DEVICES says.
 int physical_device();
 
+// Adds the enclosing call to the timeline, if one is being recorded. That hides the calls which it makes itself.
+class Recorded {
+  public:
+    Recorded(const char* kind, cudaStream_t stream, long value = 0);
+    ~Recorded();
+    bool is_shown() const { return is_shown_; }
+
+    long value;
+    std::string text;
+
+  private:
+    const char* kind_;
+    cudaStream_t stream_;
+    bool is_shown_;
+    long host_nanoseconds_ = 0;
+};
+
 // Returns the number in an environment variable.
 long setting(const char* name, long otherwise = 0);
 

@@ -1,5 +1,6 @@
 #include "streams.h"
 
+#include <algorithm>
 #include <csignal>
 #include <thread>
 #include <utility>
@@ -50,6 +51,7 @@ void run_queue(cudaStream_t stream) {
     sigset_t signals;
     sigfillset(&signals);
     pthread_sigmask(SIG_BLOCK, &signals, nullptr);
+    Recorded hides_the_calls_of_kernels("", stream);  // it never ends
     Lock lock = lock_runtime();
     while (true) {
         stream->changed.wait(lock, [&] { return !stream->is_running && !stream->queue.empty(); });
@@ -140,7 +142,10 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) {
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int priority) {
     RETURN_IF_FAILS(require_context());
     Lock lock = lock_runtime();
+    auto is_earlier = [&](const CUstream_st& other) { return other.priority == priority && other.name != "default"; };
+    long number = std::ranges::count_if(streams, is_earlier);
     *stream = &streams.emplace_back();
+    (*stream)->name = std::to_string(priority) + ":" + std::to_string(number);
     (*stream)->device = current_device();
     (*stream)->priority = priority;
     return cudaSuccess;
@@ -161,6 +166,7 @@ cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+    Recorded recorded("sync stream", stream);
     RETURN_IF_FAILS(require_context());
     RETURN_IF_FAILS(forbid_during_capture());
     return wait_for_stream(stream);
@@ -176,6 +182,7 @@ cudaError_t cudaStreamQuery(cudaStream_t handle) {
 }
 
 cudaError_t cudaDeviceSynchronize() {
+    Recorded recorded("sync device", nullptr);
     RETURN_IF_FAILS(require_context());
     RETURN_IF_FAILS(forbid_during_capture(Forbidden::IN_ALL_MODES));
     return wait_for_device();

@@ -10,6 +10,7 @@
 struct CUstream_st {
     int device = 0;
     int priority = 0;
+    std::string name = "default";  // or its priority, and its number among the streams of that priority
     std::deque<rig::Kernel> queue;
     uint64_t submitted = 0;
     uint64_t finished = 0;

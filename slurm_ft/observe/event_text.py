@@ -240,7 +240,7 @@ def describe_lost_peer(error: str) -> str:
     if ABORT_NOTICE.search(error) or "NCCL communicator was aborted" in error:
         return "an aborted collective"
     if own := LOST_MEMBER.search(error):
-        return f"that {own[0]}"
+        return f"a lost peer ({own[0]})"
     found = LOST_CONTACT.search(error)
     return f"a lost peer ({found[1] or found[2]})" if found else ""
 

@@ -23,7 +23,7 @@ from slurm_ft.run_folder import jit_files
 from slurm_ft.train import hooks
 from slurm_ft.train.patches import process_groups
 from slurm_ft.train.recovery.jit import buffers, store
-from slurm_ft.train.replicas import survivors, watching
+from slurm_ft.train.replicas import guarded_group, survivors, watching
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import connections
 from slurm_ft.train.runtime.stopping import nccl_errors
@@ -299,7 +299,7 @@ def group_of_one():
     patch()
     store = open_store()
     group = torchft.ProcessGroupNCCL(LONG)
-    group.configure(f"127.0.0.1:{store.port}/quorum", "0", 0, 1)
+    group.configure(f"127.0.0.1:{store.port}/quorum", "0", 0, 1, quorum_id=1)
     group.test_store = store
     return group
 
@@ -316,6 +316,20 @@ def launches_race_with_two_aborts():
             all_reduce(group)
     for thread in aborts:
         thread.join()
+
+
+def abort_comes_during_a_launch():
+    """A non-blocking launch polls its communicator, and would end with a timeout if that were freed meanwhile."""
+    os.environ["RIG_LAUNCH_MS"] = "300"
+    os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"] = "20"
+    guarded_group.LAUNCH_SECONDS = TIMEOUT
+    group = group_of_one()
+    abort = threading.Timer(0.1, group.abort)
+    abort.start()
+    with pytest.raises(RuntimeError, match="aborted"):
+        while True:
+            all_reduce(group)
+    abort.join()
 
 
 def work_outlives_its_group():

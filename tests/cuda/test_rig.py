@@ -29,6 +29,18 @@ def test_training_equals_that_on_the_cpu(rig, lag):
     rig.call("python", "-c", TRAINING)
 
 
+DIVISION = """
+import torch
+
+torch.cuda._sleep(500_000_000)
+print((torch.full([], 7, device="cuda") // torch.full([], 2, device="cuda")).item())
+"""
+
+
+def test_operator_that_rejects_zeros_is_queued(rig):
+    assert rig.call("python", "-c", DIVISION).strip() == "3"
+
+
 RACE = """
 import torch
 

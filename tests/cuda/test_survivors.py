@@ -114,6 +114,10 @@ def test_abort_is_safe_from_any_thread(run):
     run("launches_race_with_two_aborts")
 
 
+def test_abort_leaves_no_launch_spinning(run):
+    run("abort_comes_during_a_launch")
+
+
 def test_work_outlives_its_aborted_group(run):
     run("work_outlives_its_group")
 

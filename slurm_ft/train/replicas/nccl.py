@@ -25,6 +25,7 @@ from typing import Any
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas import nccl2
 from slurm_ft.train.replicas.abort_relay import AbortRelay
+from slurm_ft.train.replicas.guarded_group import GuardedGroup
 from slurm_ft.train.replicas.setup_limit import SetupLimit, limit_of
 from slurm_ft.train.runtime.stopping import nccl_errors
 
@@ -118,7 +119,7 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     group = None
     try:
         torch.cuda.set_device(device)
-        group = nccl2.adapted(create)
+        group = nccl2.adapted(create) if nccl2.is_in_use() else GuardedGroup(create())
         stream = torch.cuda.Stream()  # does not wait for the kernels of the training step
         with torch.cuda.stream(stream):
             group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()

@@ -243,6 +243,9 @@ FOREIGN = (
     "Bypassing sacct",
     "Received a dump signal",
     "setSequenceNumberForGroup",
+    "corrupted/incomplete data",
+    "recvValue failed",
+    "finalize() raised",
 )
 
 

@@ -118,7 +118,12 @@ def after_kill():
         ("RuntimeError: aborted", 0, 11, None),
         (f"ProcessGroupAborted: {ProcessGroupAborted()}", 0, 9, "an aborted collective"),
         ("DistBackendError: NCCL communicator was aborted on rank 0.", 0, 11, None),
-        ("ConnectionAbortedError: a member of this quorum was lost", 0, 9, "that a member of this quorum was lost"),
+        (
+            "ConnectionAbortedError: a member of this quorum was lost",
+            0,
+            9,
+            "a lost peer (a member of this quorum was lost)",
+        ),
         (GLOO, 0, 9, "a lost peer (Connection closed by peer)"),
         (GLOO, 0, 500, "a lost peer (Connection closed by peer)"),
         (GLOO, 1, 11, "a lost peer (Connection closed by peer)"),

@@ -1,4 +1,4 @@
-"""The guard around a group of torch's nccl2 backend. tests/cuda/test_survivors.py has it on the real backend."""
+"""The guard around an NCCL process group. tests/cuda/test_survivors.py has it on the real backends."""
 
 import threading
 import weakref
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
-from slurm_ft.train.replicas import nccl2
+from slurm_ft.train.replicas import guarded_group, nccl2
 from tests.waiting import STARTUP, wait_until
 
 
@@ -40,21 +40,25 @@ class Group:
         raise RuntimeError("a Work was aborted")
 
 
-def test_aborted_group_is_not_called_again():
+@pytest.mark.parametrize(
+    ("guard_class", "calls"),
+    [(guarded_group.GuardedGroup, ["abort"]), (nccl2.Nccl2Group, ["abort", "shutdown"])],
+)
+def test_aborted_group_is_not_called_again(guard_class, calls):
     group = Group()
-    guard = nccl2.GuardedGroup(group)
+    guard = guard_class(group)
     guard.abort()
     guard.abort()
     with pytest.raises(ProcessGroupAborted):
         guard.allreduce()
-    assert group.calls == ["abort", "shutdown"]
+    assert group.calls == calls
     assert guard.group_name == "quorum"
 
 
 def test_abort_waits_for_a_launch(monkeypatch):
-    monkeypatch.setattr(nccl2, "LAUNCH_SECONDS", STARTUP)
+    monkeypatch.setattr(guarded_group, "LAUNCH_SECONDS", STARTUP)
     group = Group()
-    guard = nccl2.GuardedGroup(group)
+    guard = nccl2.Nccl2Group(group)
     with ThreadPoolExecutor() as threads:
         threads.submit(guard.allreduce)
         wait_until(lambda: group.calls)
@@ -65,9 +69,9 @@ def test_abort_waits_for_a_launch(monkeypatch):
 
 
 def test_abort_ends_a_launch_that_waits_for_a_peer(monkeypatch):
-    monkeypatch.setattr(nccl2, "LAUNCH_SECONDS", 0)
+    monkeypatch.setattr(guarded_group, "LAUNCH_SECONDS", 0)
     group = Group()
-    guard = nccl2.GuardedGroup(group)
+    guard = nccl2.Nccl2Group(group)
     with ThreadPoolExecutor() as threads:
         threads.submit(guard.allreduce)
         wait_until(lambda: group.calls)
@@ -78,7 +82,7 @@ def test_abort_ends_a_launch_that_waits_for_a_peer(monkeypatch):
 def test_work_owns_its_group():
     group = Group()
     group.may_return.set()
-    work = nccl2.GuardedGroup(group).allreduce()
+    work = nccl2.Nccl2Group(group).allreduce()
     reference = weakref.ref(group)
     del group
     assert reference() is not None

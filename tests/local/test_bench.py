@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -35,6 +36,20 @@ def run(name: str, *arguments: str) -> tuple[str, str]:
     )
     assert result.returncode == 0, result.stderr
     return result.stdout, result.stderr
+
+
+def require_devcluster(with_network=False):
+    try:
+        find_programs()
+    except LaunchError as error:
+        pytest.skip(f"{error.message} ({error.hint})")
+    if with_network and (why := devcluster_network.unavailable_reason()):
+        pytest.skip(why)
+
+
+def test_every_benchmark_has_a_smoke_test():
+    scripts = {file.name for file in BENCH.iterdir() if file.is_file()}
+    assert scripts == set(re.findall(r'\brun\("(\w+)"', Path(__file__).read_text()))
 
 
 def children(pid: int) -> list[int]:
@@ -118,12 +133,7 @@ def test_transport_measures_every_method(tmp_path):
 @pytest.mark.long
 @needs_torchft
 def test_heal_measures_each_transport_on_its_own_links(tmp_path: Path) -> None:
-    try:
-        find_programs()
-    except LaunchError as error:
-        pytest.skip(f"{error.message} ({error.hint})")
-    if why := devcluster_network.unavailable_reason():
-        pytest.skip(why)
+    require_devcluster(with_network=True)
     figures = tmp_path / "out.json"
     out, _ = run("heal", "--quick", "--json", str(figures))
     results = {result["case"]["transport"]: result for result in json.loads(figures.read_text())["results"]}
@@ -147,10 +157,7 @@ def test_the_floor_of_this_machine_is_measured(tmp_path):
 
 @pytest.mark.long
 def test_launching_many_steps_is_measured_on_a_real_slurm(tmp_path):
-    try:
-        find_programs()
-    except LaunchError as error:
-        pytest.skip(f"{error.message} ({error.hint})")
+    require_devcluster()
     figures = tmp_path / "out.json"
     run("launch", "--quick", "--json", str(figures))
     results = json.loads(figures.read_text())["figures"]
@@ -165,6 +172,77 @@ def test_scale_with_a_few_simulated_replicas(tmp_path: Path) -> None:
     assert (results["replicas"], results["lost"]) == (3, 0)
     assert 0 < results["median"] <= results["worst"]
     assert results["quorum_mb"] > 0 and results["logged"] == 0
+
+
+@pytest.mark.long
+@needs_torchft
+def test_step_is_counted_and_modelled(tmp_path):
+    figures = tmp_path / "out.json"
+    out, _ = run("step", "per-step-2-passes", "--tail", "--json", str(figures))
+    results = json.loads(figures.read_text())
+    sent = {name: (counts["in_pass"], counts["after_pass"]) for name, counts in results["counted"].items()}
+    assert sent.keys() == {"torchtitan-2-passes", "per-step-2-passes"}
+    assert sent["torchtitan-2-passes"] == pytest.approx((2, 0), abs=0.01)
+    assert sum(sent["per-step-2-passes"]) == pytest.approx(1, abs=0.01)
+    assert len(results["modelled_seconds"]["per-step-2-passes"]["4 queues"]) == 4
+    assert "then vote" in out
+
+
+@pytest.mark.long
+@needs_torchft
+def test_host_loss_is_timed():
+    require_devcluster(with_network=True)
+    out, _ = run("host_loss", "--repeat=1")
+    known, started, committed = map(float, re.findall(r": ([.\d]+) s", out))
+    assert 0 < known <= started <= committed
+
+
+@pytest.mark.long
+@needs_torchft
+@pytest.mark.parametrize("options", [[], ["--copies"]], ids=["alone", "copies"])
+def test_keeper_prints_its_table(options):
+    out, _ = run("keeper", "--quick", *options)
+    assert "restore" in out
+
+
+@pytest.mark.long
+@needs_torchft
+def test_both_kinds_of_mesh_are_timed(tmp_path):
+    figures = tmp_path / "out.json"
+    run("mesh", "--quick", "--json", str(figures))
+    results = json.loads(figures.read_text())["figures"]
+    assert results["slurm-ft"]
+    assert results["slurm-ft"].keys() == results["training"].keys()
+
+
+@pytest.mark.long
+@needs_torchft
+def test_native_backend_is_compared_with_gloo():
+    out, _ = run("native", "--mib=1", "--rounds=2", "--deaths=1", "--json")
+    assert json.loads(out)["ratio of the best"] > 0
+
+
+@pytest.mark.long
+@needs_torchft
+def test_trainer_script_is_compared_with_torchrun(tmp_path):
+    require_devcluster(with_network=True)
+    figures = tmp_path / "out.json"
+    out, _ = run("no_failure", "--kinds=DDP", "--state=5", "--steps=10", "--pace=0.1", "--json", str(figures))
+    assert len(json.loads(figures.read_text())["results"]) >= 2
+    assert "torchrun" in out
+
+
+@pytest.mark.long
+def test_node_records_are_timed():
+    out, _ = run("nodes", "--records=2000")
+    assert "look-up before a job" in out
+
+
+@pytest.mark.long
+def test_rpcs_of_slurmctld_are_counted():
+    require_devcluster()
+    out, _ = run("slurmctld_load", "--json")
+    assert any(json.loads(out)["calls"].values())
 
 
 @pytest.mark.long

@@ -1,0 +1,1 @@
+"""The parts of scripts/bench/step: programs that record a timeline on the CUDA rig, and its replay."""

@@ -83,17 +83,45 @@ def titan(faults, *arguments):
 
 
 def titan_with_traffic(*arguments):
-    """Reports the size of each average across replicas."""
+    """Reports the size of each average across replicas, and whether a backward pass has started it."""
+    import torch
+
     from slurm_ft.train import ft
 
     allreduce = ft.Manager.allreduce
 
     def counted(manager, tensor, **options):
         if not options:
-            send("averaged", sync_step=manager.current_step(), size=tensor.numel())
+            in_pass = torch._C._current_graph_task_id() >= 0
+            send("averaged", sync_step=manager.current_step(), size=tensor.numel(), in_pass=in_pass)
         return allreduce(manager, tensor, **options)
 
     ft.Manager.allreduce = counted
+    titan({}, *arguments)
+
+
+def titan_with_an_optional_layer(skipped_passes, overlaps, *arguments):
+    """Leaves out the only layer in these pairs of a step and a pass, as a model may for data without images."""
+    from slurm_ft.train.titan.trainer import Trainer
+
+    train = Trainer.train
+
+    def train_with_skips(trainer):
+        [model] = trainer.model_parts
+        layer = model.layers["0"]
+        forward = layer.forward
+        passes = []
+
+        def optional(hidden, *args, **kwargs):
+            passes.append((trainer.step, len(passes) % 2))
+            return hidden.clone() if passes[-1] in skipped_passes else forward(hidden, *args, **kwargs)
+
+        layer.forward = optional
+        train(trainer)
+
+    Trainer.train = train_with_skips
+    if not overlaps:
+        Trainer.overlappable_units = lambda trainer: []
     titan({}, *arguments)
 
 

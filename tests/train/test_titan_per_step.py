@@ -46,8 +46,25 @@ def test_accumulated_gradients_cross_replicas_once_per_step(start_run, in_fork, 
     assert run.join() == [0, 0], run.log(0)
     assert len(events(run, "pass", replica=0, step=3)) >= 3
     first, *later = (sum(e["size"] for e in events(run, "averaged", replica=0, sync_step=n)) for n in range(3))
-    assert first and later == [first, first]  # a new quorum always reduces after its passes
+    assert first and later == [first, first]
+    assert {event["in_pass"] for event in events(run, "averaged", sync_step=0)} == {False}  # in a new quorum
+    assert {event["in_pass"] for event in events(run, "averaged", sync_step=2)} == {True}
     in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
+
+
+def test_overlap_changes_no_weight_if_the_replicas_use_different_layers(start_run, in_fork):
+    # Replica 0 first uses the layer in one pass of each step, so its second gradient of step 4 comes as a surprise.
+    skipped = [{(2, 1), (3, 1), (5, 0), (5, 1), (6, 0), (6, 1)}, {(6, 0), (6, 1)}]
+    options = (*PER_STEP, "--constant-batch", "--steps=7", "--batch-size=1", "--training.global_batch_size=4")
+    run, reference = start_run(2), start_run(2)
+    for each in (run, reference):
+        for replica in range(2):
+            each.start(workers.titan_with_an_optional_layer, skipped[replica], each is run, *options, replica=replica)
+        assert each.join() == [0, 0], each.log(0)
+    assert not events(reference, "commit", committed=False)
+    assert len(events(run, "commit", committed=False, replica=1)) == 1
+    for replica in range(2):
+        in_fork(assert_same_weights, run.folder / f"weights.{replica}.0", reference.folder / "weights.0.0")
 
 
 def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):

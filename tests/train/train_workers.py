@@ -92,7 +92,7 @@ def titan_that_dies(manager_step: int, *arguments: str) -> None:
         nonlocal done
         if manager.current_step() == manager_step:
             done += 1
-            if done == 3:
+            if done == 2:
                 send("dying")
                 os.kill(os.getpid(), signal.SIGKILL)
         return reduce(manager, tensor, *rest, **kwargs)

@@ -194,12 +194,6 @@ PATCHES = {
         without="pipeline parallelism fails",
         required=True,
     ),
-    "fsdp_all_reduce": _torch(
-        target="FSDPParamGroup._all_reduce_hook",
-        reason="Averages gradients across replicas during the backward pass, for `titan --mode per-step`.",
-        without="replicas train different models",
-        required=True,
-    ),
     "optimizer_hook_order": _torch(
         target="Optimizer._optimizer_step_post_hooks",
         reason="Commits the kept state of `titan` before torchft's hook waits for peers.",
@@ -305,6 +299,11 @@ PATCHES = {
         reason="Replaces the fixed timeout of a collective with a limit on the time without progress.",
         without="a slow replica or a long state transfer can fail every sync step",
     ),
+    "one_stream": _torchft(
+        target="_ManagedWork._work",
+        reason="Keeps the callbacks of an all-reduce in the caller's stream.",
+        without="on ROCm, the backward pass may wait for each all-reduce between replicas",
+    ),
     "ddp_hook": _torchft(
         target="DistributedDataParallel._comm_hook",
         reason="Finishes the backward pass after a failed all-reduce.",
@@ -386,8 +385,9 @@ PATCHES = {
         without="TensorBoard shows each attempt as a separate run",
     ),
     "split_step": _torchtitan(
-        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad and MetricsProcessor.reset",
-        reason="Lets `titan` check, average and commit a gradient between the backward pass and the update.",
+        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad, MetricsProcessor.reset and "
+        "clip_grad_norm_",
+        reason="Lets `titan` check, average, clip and commit a gradient between the backward pass and the update.",
         without="replicas train different models",
         required=True,
     ),

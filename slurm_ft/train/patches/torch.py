@@ -10,13 +10,12 @@ import signal
 import sys
 import threading
 import urllib.parse
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.torch_internals import fsdp_param_groups
-from slurm_ft.train.patches.wrapping import replace, wrap
+from slurm_ft.train.patches.wrapping import wrap
 
 
 @applying("ddp_teardown")
@@ -143,14 +142,6 @@ def accept_microbatches(schedule: Any) -> None:
         schedule._step_microbatches(arg_mbs, kwarg_mbs, target_mbs, losses, False, loss_kwargs=loss_kwargs)
 
     schedule.step = step
-
-
-@applying("fsdp_all_reduce")
-def set_fsdp_all_reduce_hook(modules: Iterable[Any], hook: Callable[[Any], Any]) -> None:
-    """Like FSDPModule.set_all_reduce_hook(), which rejects the two parameter groups of an expert-parallel layer."""
-    for module in modules:
-        for group in fsdp_param_groups(module):
-            replace("fsdp_all_reduce", group, "_all_reduce_hook", hook)
 
 
 @applying("optimizer_hook_order")

@@ -157,6 +157,12 @@ def fsdp_param_groups(module: Any) -> list[Any]:
     return [] if state._fsdp_param_group is None else [state._fsdp_param_group]  # as in torch 2.10
 
 
+def fsdp_unit_parameters(model: Any) -> list[list[Any]]:
+    """Returns the sharded parameters of each of a model's groups, in the order of their gradients in memory."""
+    groups = dict.fromkeys(_all_fsdp_groups(model))  # several modules may share one
+    return [[parameter.sharded_param for parameter in group.fsdp_params] for group in groups]
+
+
 def refresh_fsdp_shards(model: Any) -> None:
     """Updates FSDP's cached references to the model's shards, after their storage was replaced."""
     for group in _all_fsdp_groups(model):

@@ -148,6 +148,13 @@ def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
     replace("abortable_work", group, "_wrap_work", lambda work, _: wrapper(work))
 
 
+@applying("one_stream")
+def wrap_managed_work(work: Any, wrapper: Callable[[Any], Any]) -> None:
+    """Makes the result of Manager.allreduce() use `wrapper(work)` for the Work of its process group."""
+    if hasattr(work, "_work"):  # not after an error
+        replace("one_stream", work, "_work", wrapper(work._work))
+
+
 @applying("progress_timeout")
 def replace_timeouts(
     group: Any, gloo: bool, timeout: timedelta, launch: Callable[[], Any], track: Callable[[Any], None]

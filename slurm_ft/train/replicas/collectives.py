@@ -20,6 +20,8 @@ from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
 
 BUCKET_BYTES = 32 << 20
 """Small tensors share one collective up to this size, because each collective costs a round trip."""
+POSITION = "data position"
+"""The name under which a member signs its part of a gather."""
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
@@ -57,7 +59,8 @@ def unflatten_into(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the sum of a tensor's bit patterns, on its device. Unlike a sum of floats, it is exact."""
     words = tensor.contiguous().view(-1).view(INTEGERS.get(tensor.element_size(), torch.int32))
-    return torch.stack([part.sum() for part in words.split(BUCKET_BYTES // 4)]).sum()  # sum() copies to int64
+    first, *others = (part.sum() for part in words.split(BUCKET_BYTES // 4))  # sum() copies to int64
+    return torch.stack([first, *others]).sum() if others else first
 
 
 def has_failed(manager: Manager) -> bool:
@@ -97,14 +100,18 @@ def gather_bytes(manager: Manager, own: bytes, index: int, sizes: Sequence[int],
 
     The parts hold pickled positions of loaders. Unless all are signed, the sync step fails, and none is returned.
     """
-    name = "data position"
     sizes = [size + signing.SIGNATURE_BYTES if size else 0 for size in sizes]
     joined = torch.zeros(sum(sizes), dtype=torch.uint8)
     if sizes[index]:
-        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(signing.sign(name, own)), dtype=torch.uint8))
+        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(signing.sign(POSITION, own)), dtype=torch.uint8))
     joined = sum_across(manager, joined.to(device)).cpu()
+    return verified(manager, [part.numpy().tobytes() for part in joined.split(sizes)])
+
+
+def verified(manager: Manager, parts: Sequence[bytes]) -> list[bytes]:
+    """Returns the contents of signed or empty parts. If one is neither, the sync step fails, and none is returned."""
     try:
-        return [signing.verify(name, part.numpy().tobytes()) if len(part) else b"" for part in joined.split(sizes)]
+        return [signing.verify(POSITION, part) if part else b"" for part in parts]
     except signing.NotSigned as error:
         if not has_failed(manager):  # otherwise this is the garbage of a failed collective
             manager.report_error(error)

@@ -46,6 +46,7 @@ from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.quorum_client import QuorumClient
 from slurm_ft.train.replicas.reduction_check import check_reductions
 from slurm_ft.train.replicas.reductions import Reductions
+from slurm_ft.train.replicas.streams import OneStreamWork
 from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
@@ -548,6 +549,10 @@ class Manager(ManagerBase):
         """Returns a context whose duration straggler detection does not count as this rank's work."""
         return self._timer.waiting()
 
+    def working(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context for work after a step's first all-reduce, which straggler detection is to count."""
+        return self._timer.working()
+
     def wait_quorum(self) -> None:
         """Waits for the quorum that `start_quorum` has requested."""
         with self._timer.waiting():
@@ -565,7 +570,11 @@ class Manager(ManagerBase):
         if self.checks_gradients and self.errored() is None:
             self._gradients.add(self.current_step(), *args, **kwargs)
         self._unchecked_device = (args[0] if args else kwargs["tensor"]).device
-        return super().allreduce(*args, **kwargs)
+        work = super().allreduce(*args, **kwargs)
+        is_quantized = args[1] if len(args) > 1 else kwargs.get("should_quantize")
+        if isinstance(self._view.process_group, torchft.ProcessGroupNCCL) and not is_quantized:
+            torchft_patches.wrap_managed_work(work, OneStreamWork)
+        return work
 
     def fail_step_if_peer_aborted(self) -> None:
         """Fails the sync step if an abort may have left garbage in its all-reduces. With NCCL, this is a collective."""

@@ -35,6 +35,7 @@ GROUP_ENVIRONMENT = {
     # After an error, the watchdog and its monitor sleep for minutes to allow a dump. Freeing the group joins them.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_HIGH_PRIORITY": "1",  # see streams.py
 }
 """torch reads these when it creates a group. For the groups within a replica, see runtime/stopping/nccl_errors.py."""
 

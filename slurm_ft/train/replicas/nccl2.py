@@ -26,7 +26,7 @@ def is_in_use() -> bool:
     import torch
 
     nccl2 = getattr(torch.distributed.distributed_c10d, "ProcessGroupNCCL2", None)
-    return torch.distributed.ProcessGroupNCCL is nccl2
+    return nccl2 is not None and getattr(torch.distributed, "ProcessGroupNCCL", None) is nccl2
 
 
 def adapted(create: Callable[[], Any]) -> GuardedGroup:

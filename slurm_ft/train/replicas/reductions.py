@@ -82,29 +82,29 @@ class AbortableWork(Work):  # type: ignore[misc]
 
     def __init__(self, work: Work, group: _Group) -> None:
         super().__init__()
-        self._work = work
+        self._inner = work
         self._group = group
         group.works.add(self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Waits for the collective. Raises ConnectionAbortedError if the process group is aborted."""
         if timeout is not None:
-            return bool(self._work.wait(timeout))
-        while not self._work.get_future().done():
+            return bool(self._inner.wait(timeout))
+        while not self._inner.get_future().done():
             if self._group.aborted:
                 raise ConnectionAbortedError("a member of this process group was lost")
             with contextlib.suppress(RuntimeError):  # timed out or failed; a failure is raised again below
-                return bool(self._work.wait(POLL_INTERVAL))
-        return bool(self._work.wait())
+                return bool(self._inner.wait(POLL_INTERVAL))
+        return bool(self._inner.wait())
 
     def is_completed(self) -> bool:
-        return bool(self._work.is_completed())
+        return bool(self._inner.is_completed())
 
     def get_future(self) -> Any:
-        return self._work.get_future()
+        return self._inner.get_future()
 
     def synchronize(self) -> None:
-        self._work.synchronize()
+        self._inner.synchronize()
 
     def block_current_stream(self) -> None:
-        self._work.block_current_stream()
+        self._inner.block_current_stream()

@@ -24,6 +24,7 @@ from slurm_ft.train.patches.torchft import replace_timeouts
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.reductions import has_future
+from slurm_ft.train.replicas.streams import HIGH_PRIORITY
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
@@ -137,7 +138,7 @@ class Watchdog:
             self._pending.append(work.get_future().done)
             return
         # After a network error, NCCL's Work counts as completed although its kernel still blocks the stream.
-        self._side_stream = self._side_stream or torch.cuda.Stream()
+        self._side_stream = self._side_stream or torch.cuda.Stream(priority=HIGH_PRIORITY)
         with torch.cuda.stream(self._side_stream):
             work.wait()
         self._pending.append(functools.partial(_has_run, self._side_stream.record_event(), work))

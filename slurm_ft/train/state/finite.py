@@ -14,11 +14,16 @@ def all_finite(state: Any, allow_inf: bool = False) -> bool:
     Only this rank's shards are read; there is no collective. `allow_inf` is for state in which infinity is a regular
     value, such as an attention mask or the best loss so far.
     """
+    return all(map(bool, finite_flags(state, allow_inf)))
+
+
+def finite_flags(state: Any, allow_inf: bool = False) -> list[torch.Tensor]:
+    """Like `all_finite`, but returns one flag on each of the state's devices, without waiting for them."""
     checks: dict[torch.device, list[torch.Tensor]] = {}
     for tensor in _tensors(state):
         values = extremes(tensor)
         checks.setdefault(tensor.device, []).append(~values.isnan() if allow_inf else values.isfinite())
-    return all(bool(torch.stack(results).all()) for results in checks.values())
+    return [torch.stack(results).all() for results in checks.values()]
 
 
 def extremes(tensor: torch.Tensor) -> torch.Tensor:

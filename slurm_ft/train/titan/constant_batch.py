@@ -20,7 +20,7 @@ import torch
 from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas import batch_division
-from slurm_ft.train.replicas.collectives import gather_rows
+from slurm_ft.train.replicas.collectives import gather_rows, sum_across
 from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.local_step import LocalStep
@@ -45,19 +45,39 @@ class ConstantBatchStep(PerStep):
     def _warm_up(self, batches: Iterator[Any]) -> None:
         self._compute_share(batches, {min(self._data.share, default=0)})
 
-    def _compute(self, batches: Iterator[Any]) -> Totals | None:
+    def _shares(self) -> dict[int, set[int]]:
+        """Returns the micro-batches with which each computing member begins."""
         data = self._data
         workers = self._workers()
         usual = [
             batch_division.RollCallAnswer(batch_division.Ability.ABLE, frozenset(data.usual_share(replica)))
             for replica in workers
         ]
-        shares = dict(zip(workers, batch_division.assign(usual, data.micro_batches) or (), strict=True))
-        all_run_one_pass = {len(share) for share in shares.values()} == {1}
-        self._overlapping = self._may_overlap and all_run_one_pass
-        share: set[int] | None = shares.get(self._trainer.info.replica, set())
-        data.share = set(data.usual_share(self._trainer.info.replica))
+        return dict(zip(workers, batch_division.assign(usual, data.micro_batches) or (), strict=True))
+
+    def _begin_share(self) -> set[int]:
+        """Returns the micro-batches with which this replica begins."""
+        replica = self._trainer.info.replica
+        share = self._shares().get(replica, set())
+        self._data.share = share.union(self._data.usual_share(replica))
         self._held = set()
+        return share
+
+    def _common_passes(self) -> int:
+        sizes = {len(share) for share in self._shares().values()}
+        return sizes.pop() if len(sizes) == 1 else 0
+
+    def _compute_usual_share(self, batches: Iterator[Any]) -> None:
+        for number in sorted(self._begin_share()):
+            self._compute_micro_batch(batches, number)
+
+    def _weigh_on_device(self) -> None:
+        total_weight = sum_across(self._manager, self._weight.reshape(1).clone())[0]
+        self._averager.scale((self._manager.num_participants() / total_weight).float())
+
+    def _compute(self, batches: Iterator[Any]) -> Totals | None:
+        data = self._data
+        share: set[int] | None = self._begin_share()
         rejections = 0
         while share is not None:
             if not self._held <= share:
@@ -78,12 +98,15 @@ class ConstantBatchStep(PerStep):
 
     def _compute_share(self, batches: Iterator[Any], share: set[int]) -> None:
         for number in sorted(share):
-            self._data.select(number)
             # The work that it takes over must not make this replica look like a straggler.
             is_taken_over = len(self._held) >= self._data.micro_batches // self._trainer.replicas
-            with self._manager.waiting() if is_taken_over and not self._overlapping else contextlib.nullcontext():
-                self._local.compute(batches, 1, partial(self._prepare, number))
-            self._held.add(number)
+            with self._manager.waiting() if is_taken_over else contextlib.nullcontext():
+                self._compute_micro_batch(batches, number)
+
+    def _compute_micro_batch(self, batches: Iterator[Any], number: int) -> None:
+        self._data.select(number)
+        self._local.compute(batches, 1, partial(self._prepare, number))
+        self._held.add(number)
 
     def _prepare(self, number: int, batch: dict[str, Any]) -> None:
         """Seeds a pass, and makes it divide its loss by a constant. The real token count is known only at the end."""

@@ -183,6 +183,11 @@ class ReplicaLoader:
             self._read(0, 0)
             self.close()
 
+    def read_ahead(self, batches: int) -> None:
+        """Reads the batches of the next step, unless they would displace those of this one, which may be repeated."""
+        if 2 * batches <= REPLAY_BATCHES:
+            self.find_end(batches)
+
     def find_end(self, batches: int) -> Place | None:
         """Reads that many batches ahead. Returns the first one that does not exist, if any."""
         places = (self._place(self.count + ahead) for ahead in range(batches))

@@ -11,7 +11,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.split_step import Prepare, SplitStep
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.state.buffers import StepBuffers
-from slurm_ft.train.state.finite import all_finite
+from slurm_ft.train.state.finite import all_finite, finite_flags
 from slurm_ft.train.state.shards import local, local_shard, parameters_of
 from slurm_ft.train.titan.replica import TitanReplica
 
@@ -63,6 +63,16 @@ class LocalStep:
         for count in self.expert_counts:
             count.zero_()
 
+    def clip(self) -> None:
+        """Clips ahead of `apply` if that is possible. The gradient must be final."""
+        self._split.clip()
+
+    def read_ahead(self, passes: int) -> None:
+        """Reads the batches of the next step, which has as many passes as this one. That moves no data position."""
+        trainer = self._trainer
+        if trainer.step < trainer.config.training.steps:
+            trainer.dataloader.read_ahead(passes * trainer.num_pipeline_parallel_microbatches)
+
     def apply(self) -> None:
         """Clips and applies the gradient, and logs `loss`."""
         self._split.update(self.loss, self._trainer.dataloader.sample)
@@ -86,6 +96,16 @@ class LocalStep:
         if self.culprit:
             warn_nonfinite(trainer.step)
         return False
+
+    def is_finite_on_device(self, norms: list[torch.Tensor], weight: float | torch.Tensor) -> torch.Tensor:
+        """Returns a flag that, if all ranks set it, implies `is_finite(norms, weight)`. It waits for nothing."""
+        device = self._trainer.device
+        if isinstance(weight, torch.Tensor):
+            weight = weight.masked_fill(weight == 0, 1.0)
+        norm = torch.stack([self.loss.new_zeros(()), *norms]).sum() / weight
+        flags = [norm <= MAX_GRADIENT_NORM / self._trainer.group.size, self.loss.isfinite()]
+        flags += finite_flags(self._buffers.live(), allow_inf=True)
+        return torch.stack([flag.to(device) for flag in flags]).all()
 
     def has_finite_weights(self) -> bool:
         return not self._trainer.group.any(not all_finite(parameters_of(self._trainer.optimizers)))

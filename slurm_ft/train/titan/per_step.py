@@ -1,7 +1,9 @@
 """A training step of `titan --mode per-step`: quorum, passes, roll call, all-reduce, vote and update.
 
-While the quorum stays the same, FSDP's hook averages the gradients during the backward pass. The hook sees only the
-gradient of one pass, so a step with several passes averages their sum afterward instead.
+While the quorum stays the same, a step is *overlapped*. The gradients are averaged during the last backward pass
+(averaging.py). The host, which is ahead of the GPU, meanwhile clips them, prepares the vote and reads the next batches.
+Only then does it wait for the GPU, and the roll call shows whether the average is valid. If not, the vote fails, which
+discards nothing but gradients, and the step is repeated without overlap.
 
 In a new quorum nothing crosses replicas until the passes are over. A healing replica fetches its state in that time,
 and adds zeros. If it needs longer, its peers wait for the roll call on the host, with none of the model's collectives
@@ -18,12 +20,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
-from torch.distributed.tensor import DTensor
 
-from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
-from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten_into
-from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
-from slurm_ft.train.state.shards import local_shard, parameters_of
+from slurm_ft.train.replicas.collectives import failed_in_any_rank, flatten, sum_across, unflatten_into
+from slurm_ft.train.state.shards import parameters_of
+from slurm_ft.train.titan.averaging import GradientAverager
 from slurm_ft.train.titan.sync import SyncManager
 
 if TYPE_CHECKING:  # the simulation runs this step without torchtitan
@@ -34,7 +34,10 @@ logger = logging.getLogger(__name__)
 
 
 class Totals(NamedTuple):
-    """The sums of a roll call. `used` counts for each parameter the replicas that have a gradient for it."""
+    """The sums of a roll call, in the order of its numbers.
+
+    `used` counts for each parameter the replicas that have a gradient for it. `extra` is what the caller has added.
+    """
 
     nonfinite: float
     weight: float
@@ -55,16 +58,11 @@ class PerStep:
         self._manager = manager
         self._local = local
         self._parameters = parameters_of(trainer.optimizers)
+        self._averager = GradientAverager(manager, trainer.device, self._parameters, trainer.overlappable_units())
         self._last_members: list[int] = []  # of the last commit; a healed replica gets its donor's
-        self._steady_quorum: int | None = None  # that commit's quorum, if all its gradients were finite
-        self._nonfinite_step: int | None = None  # the last step in which this replica's was not
-        self._overlapping = False  # whether the backward pass reduces; it must be equal in all members
-        self._saw_nonfinite = False  # in any member, during this try
-        self._own_norms: list[torch.Tensor] = []
+        self._nonfinite_step: int | None = None  # the last step in which this replica's gradient was not finite
+        self._saw_nonfinite = False  # in any member, during the latest try
         self._weight: Any = 0.0  # of this replica's gradient in the average
-        # A pipeline runs an extra backward pass to infer shapes, so its reductions would not match those of its peers.
-        self._hooked = [] if trainer.parallel_dims.pp_enabled else trainer.fsdp_modules()
-        set_fsdp_all_reduce_hook(self._hooked, self._reduce_in_backward)
         manager.register_state_dict_fn("members", self._load_members, lambda: self._last_members)
 
     def _load_members(self, members: list[int]) -> None:
@@ -76,27 +74,28 @@ class PerStep:
         local = self._local
         manager.start_quorum()
         local.begin()
+        overlapped_passes = self._overlapped_passes(follows_nonfinite=self._saw_nonfinite)
+        self._averager.begin(overlapped_passes)
         self._weight = 0.0
-        self._own_norms = []
-        totals = None
-        self._overlapping = False
         self._saw_nonfinite = False
+        totals = None
         if manager.warming_up:
             self._warm_up(batches)
+        elif overlapped_passes:
+            totals = self._train_overlapped(batches, overlapped_passes)
         elif not self._failed():
-            totals = self._compute(batches)
-        if totals and totals.weight:
-            self._reduce(totals)
+            totals = self._train_in_sequence(batches)
         manager.contributes = bool(self._weight)
-        self._steady_quorum = None
         if not manager.should_commit():
+            if overlapped_passes:
+                self._find_culprit()
             local.discard()
             return
         assert totals is not None
         self._last_members = self._members
-        self._steady_quorum = None if self._saw_nonfinite else manager.last_quorum.quorum_id
         self._conclude(totals)
         if totals.weight:
+            self._averager.drop_unused(totals.used)
             local.apply()
         elif self._saw_nonfinite:
             logger.warning("step %d gets no update: its gradient is not finite", self._trainer.step)
@@ -108,21 +107,21 @@ class PerStep:
         """The replica numbers of the quorum, in its order."""
         return [int(name.partition(":")[0].rpartition("_")[2]) for name in self._manager.last_quorum.replica_ids]
 
-    @property
-    def _heals(self) -> bool:
-        quorum = self._manager.last_quorum
-        return bool(quorum.max_world_size < quorum.replica_world_size)
+    def _overlapped_passes(self, follows_nonfinite: bool) -> int:
+        """Returns the passes of this step if it is overlapped, or else 0. That is equal in all ranks of all members."""
+        may_overlap = self._averager.can_overlap and self._manager.is_steady and not follows_nonfinite
+        return self._common_passes() if may_overlap else 0
 
-    @property
-    def _may_overlap(self) -> bool:
-        """Equal in all members, because a restart or a failed vote in any of them changes the quorum ID."""
-        return bool(self._hooked) and not self._heals and self._manager.last_quorum.quorum_id == self._steady_quorum
+    def _common_passes(self) -> int:
+        """Returns how many passes each member of a steady quorum runs, or 0 if they may differ."""
+        trainer = self._trainer
+        return trainer.gradient_accumulation_steps if trainer.all_have_data else 0
 
     def _workers(self) -> list[int]:
         """Returns the members that compute. One that is being healed does so only if its peers have waited for it."""
         members = self._members
         trainer = self._trainer
-        if not self._heals:
+        if not self._manager.heals_a_member:
             return members
         known = set(trainer.group.broadcast(lambda: self._last_members))  # ranks may have different donors
         if self._manager.last_quorum.max_replica_rank is not None:
@@ -130,32 +129,82 @@ class PerStep:
         workers = [replica for replica in members if replica in known]
         return workers if len(workers) >= trainer.config.fault_tolerance.min_replica_size else members
 
-    # -- passes
+    # -- an overlapped step
+
+    def _train_overlapped(self, batches: Iterator[Any], passes: int) -> Totals | None:
+        """Leaves the clipped average in the gradients. Returns the roll call, or None if the step has failed.
+
+        The ranks of a replica take the same path through it even if only some have an error, which the vote then shows.
+        """
+        manager = self._manager
+        local = self._local
+        averager = self._averager
+        self._compute_usual_share(batches)
+        averager.finish()
+        self._weigh_on_device()
+        self._sum_expert_counts()
+        is_finite = local.is_finite_on_device(averager.own_norms, self._weight)
+        local.clip()
+        exchange = manager.prepare_exchange()  # takes the data position, so it precedes the read
+        with manager.working():
+            local.read_ahead(passes)
+        # From here on, the host waits for the GPU, and then the GPU for the host.
+        own = self._own_answer(~is_finite, [averager.missed_a_gradient, *averager.arrivals()])
+        manager.contributes = bool(self._weight)
+        sums = exchange.run(own)
+        if sums is None:
+            return None
+        totals = self._totals(sums)
+        missed_gradients, *arrivals = totals.extra
+        averager.reorder(arrivals)
+        if totals.nonfinite:  # it is in every replica's gradient by now
+            manager.reject("a replica has a non-finite gradient")
+        elif missed_gradients:
+            manager.reject("a gradient came after its all-reduce had begun, so this step is repeated without overlap")
+        return totals
+
+    def _find_culprit(self) -> None:
+        """Notes after a failed vote whether this replica's own gradient was not finite. The retry's may be."""
+        self._check(self._averager.own_norms)
+
+    def _compute_usual_share(self, batches: Iterator[Any]) -> None:
+        self._local.compute(batches, self._trainer.gradient_accumulation_steps)
+        self._weight = 1.0
+
+    def _weigh_on_device(self) -> None:
+        """Turns the plain average into the weighted one, without waiting for the GPU. Here, all weights are 1."""
+
+    # -- a step without overlap
 
     def _warm_up(self, batches: Iterator[Any]) -> None:
         if not self._trainer.is_idle():
             self._local.compute(batches, 1)
 
+    def _train_in_sequence(self, batches: Iterator[Any]) -> Totals | None:
+        """Leaves the weighted average in the gradients. Returns the last roll call, or None if the step has failed."""
+        totals = self._compute(batches)
+        if totals and totals.weight:
+            self._averager.finish()
+            factor = self._manager.num_participants() / totals.weight  # torchft has divided by all participants
+            if factor != 1:
+                self._averager.scale(factor)
+            self._sum_expert_counts()
+        return totals
+
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         """Computes this replica's gradient. Returns the last roll call, or None if the step has failed."""
         trainer = self._trainer
-        all_run_one_pass = trainer.all_have_data and trainer.gradient_accumulation_steps == 1
-        self._overlapping = self._may_overlap and all_run_one_pass
         if trainer.info.replica in self._workers() and not trainer.is_idle():
-            self._local.compute(batches, trainer.gradient_accumulation_steps)
-            self._weight = 1.0
+            self._compute_usual_share(batches)
         return self._roll_call(self._check())
 
-    def _reduce_in_backward(self, gradients: torch.Tensor) -> None:
-        """FSDP calls it in autograd's thread, after the reduction within the replica."""
-        if self._overlapping and gradients.numel():
-            self._own_norms.append(torch.linalg.vector_norm(gradients))
-            self._manager.allreduce(gradients).wait()
+    def _check(self, gradients: list[torch.Tensor] | None = None) -> bool:
+        """Returns whether this replica's own gradient is finite, and drops it if not. All ranks call it together.
 
-    def _check(self) -> bool:
-        """Returns whether this replica's own gradient is finite, and drops it if not."""
+        `gradients` stands in for those of the parameters.
+        """
         local = self._local
-        if local.is_finite(self._own_norms if self._overlapping else None, float(self._weight) or 1.0):
+        if local.is_finite(gradients, float(self._weight) or 1.0):
             return True
         if not local.has_finite_weights():
             local.count_nonfinite()
@@ -169,43 +218,35 @@ class PerStep:
         self._local.discard()
         self._weight = 0.0
 
-    # -- across replicas
-
     def _failed(self) -> bool:
         return failed_in_any_rank(self._manager, self._trainer.group)
 
     def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
         """Sums what each member has computed. Returns None if the step has failed."""
-        used = [parameter.grad is not None for parameter in self._parameters]
-        own = [not finite, float(self._weight), float(self._local.loss), *used, *extra]
-        tensor = torch.tensor(own, dtype=torch.float64, device=self._trainer.device)
-        nonfinite, weight, loss, *rest = sum_across(self._manager, tensor).tolist()
-        if self._failed():
-            return None
-        self._saw_nonfinite |= bool(nonfinite)
-        if nonfinite and self._overlapping:  # it is in every replica's gradient by now
-            self._manager.report_error(FloatingPointError("a replica has a non-finite gradient"))
-            return None
-        return Totals(nonfinite, weight, loss, rest[: len(used)], rest[len(used) :])
+        sums = sum_across(self._manager, self._own_answer(not finite, extra)).tolist()
+        return None if self._failed() else self._totals(sums)
 
-    def _reduce(self, totals: Totals) -> None:
-        """Leaves the weighted average in the gradients, and the sum in the token counts of MoE experts."""
-        manager = self._manager
-        device = self._trainer.device
-        gradients = [
-            _gradient(parameter) for parameter, used in zip(self._parameters, totals.used, strict=True) if used
-        ]
-        for bucket in () if self._overlapping else buckets(gradients):
-            parts = [gradients[index] for index in bucket]
-            flat = flatten(parts).to(device)
-            manager.allreduce(flat).wait()
-            unflatten_into(flat, parts)
-        factor = manager.num_participants() / totals.weight  # torchft has divided by all participants
-        if factor != 1:
-            for gradient in gradients:
-                gradient.mul_(factor)
+    # -- both
+
+    def _own_answer(self, nonfinite: bool | torch.Tensor, extra: Sequence[float]) -> torch.Tensor:
+        """Returns this replica's term of the roll call, on the device."""
+        scalars = [nonfinite, self._weight, self._local.loss]  # they may be on the device already
+        numbers = [*(0.0 for _ in scalars), *self._averager.used(), *extra]
+        answer = torch.tensor(numbers, dtype=torch.float64, device=self._trainer.device)
+        for index, value in enumerate(scalars):
+            answer[index].fill_(value)
+        return answer
+
+    def _totals(self, sums: list[float]) -> Totals:
+        nonfinite, weight, loss, *rest = sums
+        self._saw_nonfinite |= bool(nonfinite)
+        parameters = len(self._parameters)
+        return Totals(nonfinite, weight, loss, rest[:parameters], rest[parameters:])
+
+    def _sum_expert_counts(self) -> None:
         if counts := self._local.expert_counts:
-            unflatten_into(sum_across(manager, flatten([count.to(device, torch.float64) for count in counts])), counts)
+            own = flatten([count.to(self._trainer.device, torch.float64) for count in counts])
+            unflatten_into(sum_across(self._manager, own), counts)
 
     def _conclude(self, totals: Totals) -> None:
         """Runs between the commit and the update."""
@@ -215,12 +256,3 @@ class PerStep:
             self._local.streak.reset()
         if totals.weight and not self._weight:  # it has no loss of its own to log
             self._local.loss.fill_(totals.loss / totals.weight)
-
-
-def _gradient(parameter: torch.Tensor) -> torch.Tensor:
-    """Returns this rank's shard of a gradient, with the same layout whether or not this replica has computed it."""
-    if parameter.grad is None:
-        parameter.grad = zero_gradient(parameter)
-    elif isinstance(parameter, DTensor) and parameter.grad.placements != parameter.placements:
-        parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
-    return local_shard(parameter.grad)

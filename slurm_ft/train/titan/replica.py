@@ -23,6 +23,7 @@ from slurm_ft.train.patches.datasets import patch_streaming_state
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.torch import accept_microbatches
+from slurm_ft.train.patches.torch_internals import fsdp_unit_parameters
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.runtime.communication.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
@@ -159,6 +160,13 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
 
     def fsdp_modules(self) -> list[FSDPModule]:
         return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+
+    def overlappable_units(self) -> list[list[Any]]:
+        """Returns the parameters of each FSDP unit whose gradients can cross replicas during a backward pass."""
+        # A pipeline runs an extra backward pass to infer shapes. An offloaded gradient has left the GPU by then.
+        if self.parallel_dims.pp_enabled or self.config.training.enable_cpu_offload:
+            return []
+        return [unit for part in self.model_parts for unit in fsdp_unit_parameters(part)]
 
     def heal_count(self) -> int:
         return self.manager.heals if self.manager else 0

@@ -15,11 +15,11 @@ import torch
 
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across, unflatten_into
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import ReplicaLoader
+from slurm_ft.train.titan.exchange import Exchange
 from slurm_ft.train.titan.save_agreement import Agreement, SaveProposal, agree
 
 
@@ -55,6 +55,10 @@ class SyncManager(ft.Manager):
     agreement = Agreement()
     """What the replicas of the last commit have agreed on a requested checkpoint."""
 
+    _exchange: Exchange | None = None
+    _committed_quorum: int | None = None  # the quorum of the last vote, if it has committed
+    _slot_bytes = 0
+
     def attach(
         self,
         parts: Sequence[torch.nn.Module],
@@ -79,41 +83,53 @@ class SyncManager(ft.Manager):
         saver = local_saver()
         return bool(saver and saver.requested)
 
+    @property
+    def heals_a_member(self) -> bool:
+        quorum = self.last_quorum
+        return bool(quorum.max_world_size < quorum.replica_world_size)
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether the members of the current quorum have committed the last sync step together.
+
+        All of them agree on that, because a restart or a failed vote in any of them changes the quorum ID.
+        """
+        if self._committed_quorum is None:
+            return False
+        return self.last_quorum.quorum_id == self._committed_quorum and not self.heals_a_member
+
+    def prepare_exchange(self) -> Exchange:
+        """Returns the exchange that precedes the next vote. All ranks call it together, after launching the passes."""
+        if self._exchange is None:
+            buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
+            self._exchange = Exchange(
+                self,
+                [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers],
+                self._contribution().encode(),
+                replica=self.replica,
+                replicas=self.replicas,
+                slot_bytes=self._slot_bytes if self.is_steady else 0,
+                device=self._device,
+            )
+        return self._exchange
+
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
         """Exchanges buffers, data positions and checkpoint requests, votes, and returns whether the step commits.
 
         The exchange precedes the vote, so that its failure prevents the commit. Its results apply only after a commit.
         """
-        buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
-        buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
-        total = _flatten([*buffers, torch.ones(1)], self._device) if buffers else None
-        if total is not None:  # its last element counts the replicas that have trained
-            if not self.contributes:
-                total.zero_()
-            sum_across(self, total)
-        messages = self._gather(self._contribution().encode())
+        exchange = self.prepare_exchange()
+        self._exchange = None
+        self._committed_quorum = None
+        if not exchange.has_run:
+            exchange.run()
         if not super().should_commit(*args, **kwargs):
             return False
-        if total is not None and total[-1]:
-            unflatten_into(total[:-1] / total[-1], buffers)
-        members = {replica: Contribution.decode(message) for replica, message in messages.items()}
+        self._committed_quorum = self.last_quorum.quorum_id
+        self._slot_bytes = exchange.next_slot_bytes()
+        exchange.assign_buffers()
+        members = {replica: Contribution.decode(message) for replica, message in exchange.messages.items()}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
         self._data_loader.commit({replica: member.position for replica, member in members.items()})
         self.data_ended = self._data_loader.plan({replica: member.outlook for replica, member in members.items()})
         return True
-
-    def _gather(self, message: bytes) -> dict[int, bytes]:
-        """Returns the message of each replica in the quorum, or nothing if the sync step has already failed."""
-        lengths = torch.zeros(self.replicas, dtype=torch.int64, device=self._device)
-        lengths[self.replica] = len(message)
-        sizes = sum_across(self, lengths).tolist()
-        self.fail_step_if_peer_aborted()  # before garbage is taken for sizes
-        if has_failed(self):
-            return {}
-        parts = gather_bytes(self, message, self.replica, sizes, self._device)
-        return {replica: part for replica, part in enumerate(parts) if part}
-
-
-def _flatten(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
-    """Concatenates the tensors in float64, so that the average of equal values is exact."""
-    return torch.cat([tensor.detach().reshape(-1).to(device, torch.float64) for tensor in tensors])

@@ -91,7 +91,7 @@ def test_a_reduction_on_an_accelerator_starts_and_ends_on_its_own_stream(manager
         return Mock(wait=lambda: used.append(streams[-1]))
 
     own_stream = Mock()
-    runtime = Mock(Stream=lambda device: own_stream, stream=use_stream)
+    runtime = Mock(Stream=lambda device, priority: own_stream, stream=use_stream)
     monkeypatch.setattr(torch, "get_device_module", lambda device: runtime)
     manager.allreduce = allreduce
     device = torch.device("meta")

@@ -168,7 +168,7 @@ class Work:
 class Stream:
     """A GPU's side stream, and also an event in it."""
 
-    def __init__(self, last_work=None):
+    def __init__(self, last_work=None, priority=0):
         self.last_work = last_work
 
     def query(self):

@@ -184,7 +184,6 @@ class TitanLoop(Loop):
 
     def connect(self):
         manager = self.create_manager(SyncManager, self.optimizer, use_async_quorum=False, init_sync=False)
-        self._fsdp = SimpleNamespace(_all_reduce_hook=None)
         trainer = SimpleNamespace(
             info=self.info,
             group=collectives.replica(),
@@ -192,8 +191,7 @@ class TitanLoop(Loop):
             step=0,
             optimizers=self.optimizer,
             config=SimpleNamespace(fault_tolerance=SimpleNamespace(min_replica_size=self.info.min_replicas)),
-            parallel_dims=SimpleNamespace(pp_enabled=False),
-            fsdp_modules=lambda: [self._fsdp],
+            overlappable_units=lambda: [[parameter] for parameter in self.model],
             gradient_accumulation_steps=1,
             all_have_data=True,
             is_idle=lambda: False,
@@ -203,7 +201,10 @@ class TitanLoop(Loop):
             discard=self._discard,
             compute=self._compute,
             apply=self.optimizer.step,
+            clip=nothing,
+            read_ahead=nothing,
             is_finite=lambda *gradients: True,
+            is_finite_on_device=lambda *norms: torch.tensor(True),
             loss=torch.zeros(()),
             expert_counts=[],
             streak=NonFiniteStreak(),
@@ -217,8 +218,9 @@ class TitanLoop(Loop):
 
     def _compute(self, batches, passes):
         self.witness.set_gradient(self.run_passes())
-        for parameter in self.model:
-            self._fsdp._all_reduce_hook(parameter.grad)
+        for parameter in reversed(self.model):  # as FSDP does
+            for hook in parameter._post_accumulate_grad_hooks.values():
+                hook(parameter)
 
     def train(self):
         votes = len(self.witness.votes)

@@ -2,6 +2,7 @@
 
 `compute` calls it and leaves after the last backward pass. `update` calls it again, and skips the passes. In between,
 the caller can reduce or reject the gradient before torchtitan clips it, or fails on a loss that is not finite.
+It can also `clip` ahead of the update, which repeats the call that the last update has made.
 """
 
 from __future__ import annotations
@@ -9,14 +10,16 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
+from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.wrapping import wrap
+from slurm_ft.train.patches.wrapping import wrap, wrapped
 
 Prepare = Callable[[dict[str, Any]], None]
 """Runs just before a pass, and may change the arguments of forward_backward_step()."""
@@ -35,6 +38,8 @@ class SplitStep:
         self._on_pass: Callable[..., Any] | None = None
         self._batches: list[Any] = []
         self._continuing = False
+        self._last_clipping: Callable[[], torch.Tensor] | None = None
+        self._norm: torch.Tensor | None = None  # of a gradient that is clipped already
         with applying("split_step"):
             wrap("split_step", trainer, "forward_backward_step")(self._forward_backward)
             wrap("split_step", trainer.optimizers, "zero_grad")(self._unless_continuing)
@@ -49,8 +54,18 @@ class SplitStep:
         if not self._continuing:
             original(*args, **kwargs)
 
+    def _unless_clipped(self, original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+        self._last_clipping = partial(original, *args, **kwargs)
+        return self._last_clipping() if self._norm is None else self._norm
+
     def begin(self) -> None:
         self._batches = []
+        self._norm = None
+
+    def clip(self) -> None:
+        """Clips the gradients now, if it knows how. Otherwise `update` does."""
+        if self._last_clipping is not None and upstream.has_stock_clipping(self._trainer):
+            self._norm = self._last_clipping()
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None) -> torch.Tensor:
         """Accumulates the gradients of `passes` passes. Returns this rank's part of their loss."""
@@ -85,9 +100,9 @@ class SplitStep:
         if not metrics.data_loading_times:  # torchtitan divides by their number
             metrics.data_loading_times.append(0.0)
         self._continuing = True
-        self._call(
-            iter(batches), len(batches) // per_pass, lambda *_: upstream.pass_result(self._trainer, next(losses))
-        )
+        passes = len(batches) // per_pass
+        with wrapped("split_step", dist_utils, "clip_grad_norm_", self._unless_clipped):
+            self._call(iter(batches), passes, lambda *_: upstream.pass_result(self._trainer, next(losses)))
 
     def _call(self, batches: Iterator[Any], passes: int, on_pass: Callable[..., Any]) -> None:
         trainer = self._trainer

@@ -281,6 +281,11 @@ def pass_result(trainer: Any, loss: Any) -> Any:
     return loss
 
 
+def has_stock_clipping(trainer: Any) -> bool:
+    """Returns whether a step clips by one call of clip_grad_norm_(). Another method may keep a state."""
+    return True
+
+
 def expert_counts(modules: Iterable[Any]) -> list[Any]:
     """Returns the counters from which the optimizer step updates the expert biases of these modules."""
     return [

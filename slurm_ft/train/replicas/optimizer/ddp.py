@@ -61,19 +61,20 @@ class DataParallelRanks:
         part = flat[group.rank() * size :][:size]
         return part if part.numel() == size else torch.nn.functional.pad(part, (0, size - part.numel()))
 
-    def gather(self, shares: dict[torch.Tensor, torch.Tensor]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yields each parameter with its whole flat gradient, given this rank's shares. This is a collective."""
-        yield from ((parameter, share) for parameter, share in shares.items() if parameter not in self)
+    def gather(self, shares: dict[torch.Tensor, torch.Tensor]) -> Iterator[dict[torch.Tensor, torch.Tensor]]:
+        """Yields the whole flat gradients by parameter, in batches, given this rank's shares. This is a collective."""
+        yield {parameter: share for parameter, share in shares.items() if parameter not in self}
         for wrapper in self._wrappers:
             group = wrapper.process_group
             parameters = [parameter for parameter in shares if self._owners.get(parameter) is wrapper]
             for bucket in buckets(parameters):
-                parts = [shares[parameters[index]] for index in bucket]
-                own = flatten(parts)
+                batch = [parameters[index] for index in bucket]
+                parts = [shares[parameter] for parameter in batch]
+                own = flatten(parts) if len(parts) > 1 else parts[0]
                 whole = own.new_empty(group.size(), own.numel())
                 dist.all_gather(list(whole), own, group=group)
-                for index, columns in zip(bucket, whole.split([len(part) for part in parts], dim=1), strict=True):
-                    yield parameters[index], columns.reshape(-1)[: parameters[index].numel()]
+                columns = whole.split([len(part) for part in parts], dim=1)
+                yield {each: rows.reshape(-1)[: each.numel()] for each, rows in zip(batch, columns, strict=True)}
 
     def broadcast_buffers(self, buffers: Sequence[torch.Tensor]) -> None:
         """Gives these buffers the values of rank 0 now, as DDP would in the next forward pass."""

@@ -7,20 +7,21 @@ pass, or edit the gradients. A checksum detects both, and the replicas then redu
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.foreach import copy_all, divide_all
 from slurm_ft.train.replicas.collectives import BUCKET_BYTES, buckets, checksum, flatten
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
+from slurm_ft.train.replicas.streams import SideStream
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard
 
@@ -38,6 +39,7 @@ class _Bucket:
 @dataclass
 class _Reduction:
     flat: torch.Tensor
+    shares: Sequence[torch.Tensor]  # the views of `flat` for each parameter
     finite: torch.Tensor
     checksum: torch.Tensor | None
     work: Any
@@ -59,10 +61,10 @@ class GradientReducer:
         self._counts: Counter[torch.Tensor] = Counter()  # in the order of the latest gradients
         self._expected: Counter[torch.Tensor] = Counter()
         self._ready: dict[torch.Tensor, torch.Tensor] = {}
+        self._destinations: dict[torch.Tensor, torch.Tensor] = {}  # this rank's part of each gradient
         self._may_launch: weakref.WeakMethod[Callable[[bool], bool]] | None = None
         # Hooks run on various streams, and torchft requires one stream for the start and the end of a collective.
-        self._runtime = torch.get_device_module(device)
-        self._stream = None if device.type == "cpu" else self._runtime.Stream(device)
+        self._stream = SideStream(device)
 
     def track(self, parameters: Sequence[torch.Tensor], reset: bool) -> None:
         """Adds buckets for parameters that have become trainable. `reset` forgets what a new peer cannot know."""
@@ -113,31 +115,20 @@ class GradientReducer:
             if may_launch is None or not is_final:
                 return
             self._ready[parameter] = gradient
-            self._follow_current_stream()
+            self._stream.follow()
             for bucket in self._order[len(self._reductions) :]:
                 complete = all(p in self._ready or not self._expected[p] for p in bucket.parameters)
                 if not may_launch(complete) or not complete:
                     break
-                with self._own_stream():
+                with self._stream.active():
                     self._launch(bucket, self._flatten(bucket), early=True)
-
-    def _follow_current_stream(self) -> None:
-        if self._stream is not None:
-            self._stream.wait_stream(self._runtime.current_stream(self._device))
-
-    @contextlib.contextmanager
-    def _own_stream(self, join: bool = False) -> Iterator[None]:
-        with torch.no_grad(), contextlib.nullcontext() if self._stream is None else self._runtime.stream(self._stream):
-            yield
-        if join and self._stream is not None:
-            self._runtime.current_stream(self._device).wait_stream(self._stream)
 
     def _flatten(self, bucket: _Bucket) -> torch.Tensor:
         parts = []
         for parameter, size in zip(bucket.parameters, bucket.sizes, strict=True):
             gradient = self._ready.get(parameter, parameter.grad)
             if gradient is None:
-                parts.append(local_shard(parameter).new_zeros(size, dtype=_gradient_dtype(parameter)))
+                parts.append(local_shard(parameter).new_zeros(size, dtype=gradient_dtype(parameter)))
             elif gradient.is_sparse:
                 raise UsageError("ReplicatedOptimizer cannot average sparse gradients: use sparse=False in embeddings")
             else:
@@ -148,7 +139,7 @@ class GradientReducer:
         finite = extremes(flat).isfinite().all()
         mark = checksum(flat) if early else None
         work = self._manager.allreduce(flat, reduce_op=torch.distributed.ReduceOp.SUM)
-        self._reductions[bucket] = _Reduction(flat, finite, mark, work)
+        self._reductions[bucket] = _Reduction(flat, flat.split(bucket.sizes), finite, mark, work)
 
     # -- after the backward pass
 
@@ -161,26 +152,34 @@ class GradientReducer:
     def launch_rest(self) -> torch.Tensor:
         """Starts the remaining buckets. Returns two flags on the device: whether this rank's gradients are non-finite,
         and whether they changed after their bucket had started."""
-        self._follow_current_stream()
-        with self._own_stream(join=True):
-            early = list(self._reductions.items())
+        early = list(self._reductions.items())
+        self._stream.follow()
+        with self._stream.active():
             for bucket in self._order[len(early) :]:
                 self._launch(bucket, self._flatten(bucket), early=False)
+        self._destinations = {each: local_shard(each.grad) for each in self.parameters if each.grad is not None}
+        self._stream.join()  # it does not wait for the all-reduces yet, so the checks run beside the last ones
+        with torch.no_grad():
+            # These keep the stacks from being empty.
             true = torch.ones((), dtype=torch.bool, device=self._device)
-            finite = [reduction.finite for reduction in self._reductions.values()]
-            same = [checksum(self._flatten(bucket)) == reduction.checksum for bucket, reduction in early]
-            return ~torch.stack([torch.stack([true, *flags]).all() for flags in (finite, same)])
+            zero = torch.zeros((), dtype=torch.int64, device=self._device)
+            finite = torch.stack([true, *(reduction.finite for reduction in self._reductions.values())])
+            before = torch.stack([zero, *(reduction.checksum for _, reduction in early)])
+            now = torch.stack([zero, *(checksum(self._flatten(bucket)) for bucket, _ in early)])
+            return torch.stack([~finite.all(), (before != now).any()])
 
     def wait(self) -> None:
-        with self._own_stream(join=True):
+        with self._stream.active():
             for reduction in self._reductions.values():
                 if reduction.work is not None:
                     reduction.work.wait()
                     reduction.work = None  # it would keep the connections of a failed group open
+        self._stream.join()
 
     def discard(self) -> None:
         self.wait()
         self._reductions = {}
+        self._destinations = {}
 
     def arrivals(self) -> list[int]:
         """Returns for each bucket how many gradients preceded its last one."""
@@ -192,25 +191,32 @@ class GradientReducer:
         self._order = [self._buckets[index] for index in sorted(range(len(arrivals)), key=arrivals.__getitem__)]
 
     def write(self, used: Sequence[float], divisor: float) -> None:
-        """Sets the gradients to the sums over `divisor`. Parameters that no replica has `used` get None."""
+        """Sets the gradients to the sums over `divisor`. Parameters that no replica has `used` get None.
+
+        The GPU is idle when this begins, so `launch_rest` has looked up the gradients. They must be the same tensors.
+        """
+        reductions = [self._reductions[bucket] for bucket in self._buckets]
+        divide_all([reduction.flat for reduction in reductions], divisor)
         shares: dict[torch.Tensor, torch.Tensor] = {}
-        for bucket in self._buckets:
-            flat = self._reductions.pop(bucket).flat.div_(divisor)
-            shares.update(zip(bucket.parameters, flat.split(bucket.sizes), strict=True))
+        for bucket, reduction in zip(self._buckets, reductions, strict=True):
+            shares.update(zip(bucket.parameters, reduction.shares, strict=True))
+        destinations = self._destinations
         for parameter, count in zip(self.parameters, used, strict=True):
             if not count:
                 parameter.grad = None
-            elif parameter.grad is None:
+                destinations.pop(parameter, None)
+            elif parameter not in destinations:
                 parameter.grad = zero_gradient(parameter)
-        for parameter, values in self._ddp.gather(shares):
-            if parameter.grad is not None:
-                gradient = local_shard(parameter.grad)
-                gradient.copy_(values.view(gradient.shape))
+                destinations[parameter] = local_shard(parameter.grad)
+        for gradients in self._ddp.gather(shares):
+            written = [parameter for parameter in gradients if parameter in destinations]
+            targets = [destinations[parameter] for parameter in written]
+            copy_all(targets, [gradients[parameter].view_as(destinations[parameter]) for parameter in written])
 
 
-def _gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 
 def zero_gradient(parameter: torch.Tensor) -> torch.Tensor:
-    return torch.zeros_like(parameter, dtype=_gradient_dtype(parameter))
+    return torch.zeros_like(parameter, dtype=gradient_dtype(parameter))

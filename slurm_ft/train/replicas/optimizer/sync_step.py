@@ -374,15 +374,14 @@ class SyncStep:
     def _sum(self, row: Row, flags: torch.Tensor | None) -> list[float]:
         """Reduces the remaining buckets, and everything else in one more collective."""
         found = self._reducer.launch_rest()
-        table = collectives.own_row(self.manager, row, self.state.device())
-        table[self.member[0], : len(found)] = found  # `nonfinite` and `edited`, without waiting for the device
+        self._reducer.wait()  # the host's part of this takes long, so it precedes the first wait for a GPU
         used = [parameter.grad is not None for parameter in self._reducer.parameters]
-        parts = [table.view(-1), table.new_tensor(used), table.new_tensor(self._reducer.arrivals())]
+        own_arrivals = self._reducer.arrivals()
+        table = collectives.own_row(self.manager, row, self.state.device())
+        table[self.member[0], : len(found)] = found  # `nonfinite` and `edited`
+        parts = [table.view(-1), table.new_tensor(used), table.new_tensor(own_arrivals)]
         parts.append(table.new_zeros(0) if flags is None else flags.double())
-        total = torch.cat(parts)
-        work = self.manager.allreduce(total, reduce_op=torch.distributed.ReduceOp.SUM)
-        self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
-        work.wait()
+        total = collectives.sum_across(self.manager, torch.cat(parts))
         self.manager.fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
         self._rows = [Row(*values) for values in rows.view(table.shape).tolist()]

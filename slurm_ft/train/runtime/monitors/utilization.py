@@ -71,6 +71,16 @@ class WorkTimer(Generic[M]):
             if was_running:
                 self._start = self._timestamp()
 
+    @contextlib.contextmanager
+    def working(self) -> Iterator[None]:
+        """Includes the time in this context, and then pauses."""
+        self.pause()
+        self._start = self._timestamp()
+        try:
+            yield
+        finally:
+            self.pause()
+
     def next(self) -> float:
         """Returns the measured seconds and starts the next measurement."""
         self.pause()

@@ -57,5 +57,6 @@ from slurm_ft.train.patches.titan.v0_4.trainer import (
     TOKEN_COUNTS,
     Trainer,
     expert_counts,
+    has_stock_clipping,
     pass_result,
 )

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
+from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.trainer import Trainer as StockTrainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
@@ -139,6 +140,10 @@ class Trainer(StockTrainer):  # type: ignore[misc]
 def pass_result(trainer: Trainer, loss: Any) -> Any:
     trainer.engine.loss = loss
     return ForwardBackwardResult(loss, [])
+
+
+def has_stock_clipping(trainer: Trainer) -> bool:
+    return type(trainer.engine.optim.gradient_clipper) is GradientClipper
 
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:

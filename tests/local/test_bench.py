@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from steps.timeline import Timeline
 from trainings.ways import start_lighthouse
 
 from slurm_ft.errors import LaunchError
@@ -178,13 +179,16 @@ def test_scale_with_a_few_simulated_replicas(tmp_path: Path) -> None:
 @needs_torchft
 def test_step_is_counted_and_modelled(tmp_path):
     figures = tmp_path / "out.json"
-    out, _ = run("step", "per-step-2-passes", "--tail", "--json", str(figures))
+    out, _ = run("step", "per-step-2-passes", "--tail", "--json", str(figures), "--keep", str(tmp_path))
+    calls = Timeline(tmp_path / "per-step-2-passes.tsv").calls
+    waiting_streams = {call.stream for call in calls if call.kind == "wait"}
+    assert not [name for name in waiting_streams if name.startswith("0:")], "it may share the compute stream's queue"
     results = json.loads(figures.read_text())
     sent = {name: (counts["in_pass"], counts["after_pass"]) for name, counts in results["counted"].items()}
     assert sent.keys() == {"torchtitan-2-passes", "per-step-2-passes"}
     assert sent["torchtitan-2-passes"] == pytest.approx((2, 0), abs=0.01)
-    assert sum(sent["per-step-2-passes"]) == pytest.approx(1, abs=0.01)
-    assert len(results["modelled_seconds"]["per-step-2-passes"]["4 queues"]) == 4
+    assert sent["per-step-2-passes"] == pytest.approx((1, 0), abs=0.01)
+    assert len(results["modelled_seconds"]["per-step-2-passes"]["4 queues"]) == 16
     assert "then vote" in out
 
 

@@ -53,7 +53,7 @@ def main(wrapper: str) -> None:
     layers = [Layer() for _ in range(LAYERS)]
     head = nn.Sequential(nn.RMSNorm(WIDTH), nn.Linear(WIDTH, VOCABULARY, bias=False))
     model = distribute(nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *layers, head).cuda(), wrapper)
-    recording.observe(layers, model.parameters())
+    recording.observe(layers, model.parameters(), is_sharded=wrapper == "fsdp")
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     if not recording.is_stock():
         from slurm_ft.train import ReplicatedOptimizer

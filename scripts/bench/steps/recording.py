@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from steps.replay import GPUS
 from steps.timeline import RANKS, STEPS, WARM_UP
 
 REAL_BUCKETS = 120
@@ -58,7 +59,7 @@ def place_rank() -> None:
         os.environ["NCCL_HOSTID"] = str(int(os.environ["RANK"]) // RANKS)
 
 
-def observe(layers: Iterable[torch.nn.Module], parameters: Iterable[torch.Tensor]) -> None:
+def observe(layers: Iterable[torch.nn.Module], parameters: Iterable[torch.Tensor], is_sharded: bool = True) -> None:
     """Call it once, before the first step."""
 
     def after_forward(module: Any, inputs: Any, output: torch.Tensor) -> None:
@@ -69,17 +70,18 @@ def observe(layers: Iterable[torch.nn.Module], parameters: Iterable[torch.Tensor
         layer.register_forward_hook(after_forward)
     _facts["model_bytes"] = sum(parameter.numel() * parameter.element_size() for parameter in parameters)
     if not is_stock():
-        _observe_slurm_ft(_facts["model_bytes"] // RANKS // REAL_BUCKETS)
+        _observe_slurm_ft(_facts["model_bytes"] // RANKS // REAL_BUCKETS, is_sharded)
 
 
-def _observe_slurm_ft(bucket_bytes: int) -> None:
+def _observe_slurm_ft(bucket_bytes: int, is_sharded: bool) -> None:
     from slurm_ft.train.replicas import collectives, launch_order
     from slurm_ft.train.replicas.manager import Manager
     from slurm_ft.train.replicas.optimizer import gradients
     from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
 
-    gradients.BUCKET_BYTES = bucket_bytes
-    collectives.buckets.__defaults__ = (bucket_bytes,)
+    # With DDP, the modelled rank sends its share of the gradients, and gathers all of them.
+    gradients.BUCKET_BYTES = bucket_bytes if is_sharded else bucket_bytes * GPUS
+    collectives.buckets.__defaults__ = (bucket_bytes if is_sharded else bucket_bytes * RANKS,)
     note_calls(ReplicaGroup, "_exchange", after="store")
     note_calls(Manager, "start_quorum", before="quorum request")
     note_calls(Manager, "wait_quorum", after="quorum wait")

@@ -3,7 +3,7 @@
 The order of the calls and the host's CPU times are recorded. The rest is assumed:
 
 - A stream runs its work in order, and so does a hardware queue with the work of all its streams.
-- As in HIP, each priority has its own queues, which the streams get in turn as they are created.
+- As in HIP, normal and high priority each have their own queues, which the streams get in turn as they are created.
 - A layer takes 1/32 of a pass. Any other kernel takes as long as its memory traffic.
 - Kernels in different queues do not slow each other, and all ranks are equally fast.
 """
@@ -46,18 +46,31 @@ class Machine:
 
 @dataclass(frozen=True)
 class Queues:
-    """`count` is GPU_MAX_HW_QUEUES, or 0 for a queue per stream. `first` is the queue of the first created stream."""
+    """An assignment of streams to hardware queues.
+
+    Attributes:
+        count: GPU_MAX_HW_QUEUES, or 0 for a queue per stream.
+        first: The queue of the first stream of normal priority.
+        first_of_nccl: That of NCCL's first stream. CUDA gives those a third priority, which ROCm's torch lacks.
+    """
 
     count: int = 0
     first: int = 0
+    first_of_nccl: int = 0
+
+    @staticmethod
+    def assignments(count: int) -> list[Queues]:
+        firsts = range(count or 1)
+        return [Queues(count, first, first_of_nccl) for first in firsts for first_of_nccl in firsts]
 
     def of(self, stream: str) -> str:
         if not self.count:
             return stream
         if stream == "default":
-            return "0:0"
-        priority, number = stream.split(":")
-        return f"{priority}:{(int(number) + self.first) % self.count}"
+            return "normal 0"
+        priority, number = map(int, stream.split(":"))
+        first = {0: self.first, -1: 0}.get(priority, self.first_of_nccl)
+        return f"{'high' if priority else 'normal'} {(number + first) % self.count}"
 
 
 class Replay:

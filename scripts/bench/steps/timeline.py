@@ -12,8 +12,9 @@ from typing import NamedTuple
 LAYERS = 32
 RANKS = 2
 """The ranks on each of the two nodes of a recorded run."""
-WARM_UP = 4
-STEPS = WARM_UP + 7
+WARM_UP = 10
+"""slurm-ft compares the replicas' batches in its first steps."""
+STEPS = WARM_UP + 6
 """The recording covers the steps after the warm-up, and ends when the last one begins."""
 SMALL_BYTES = 64
 FLOAT_TYPES = (" type 7", " type 9")

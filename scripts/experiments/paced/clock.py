@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import random
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import xxhash
 
 SPREAD = 0.02
+LAST_ALL_REDUCE_SECONDS = 0.011
+"""For a rank's shard of the embedding, whose gradient comes last."""
 
 
 class Clock:
-    """Measures a rank's work: the time of its training steps, without what it does for other replicas or waits.
+    """Counts a rank's work: the time that its GPU spends in passes.
 
     Creating it sleeps for the start-up, less the seconds that have `elapsed`. The first pass waits for the compilation.
     """
@@ -29,27 +30,30 @@ class Clock:
         self._random = random.Random(f"{self._identity['replica']}.{os.environ['SLURM_FT_ATTEMPT']}")
         self._work = 0.0
         self._steps = 0
+        self._pass_ends_at = 0.0
+        self._idle_at = 0.0
         self.trace("start", node=os.environ["SLURM_FT_HOST"])
         time.sleep(max(self.settings["startup"] - elapsed, 0.0))
         self._compiled_at = time.monotonic() + self.settings["compilation"]
 
-    def run_gpu(self) -> None:
-        """Call it while `working`. It precedes each pass, so that no all-reduce overlaps with it."""
-        with self.working(sign=-1):
-            time.sleep(max(self._compiled_at - time.monotonic(), 0.0))
-        time.sleep(self.settings["step"] * self._random.uniform(1 - SPREAD, 1 + SPREAD))
+    def start_pass(self) -> None:
+        """Keeps the GPU busy for a step. The host goes on, as it would on a real one, until `wait_for_gpu`."""
+        self.wait_for_gpu()
+        time.sleep(max(self._compiled_at - time.monotonic(), 0.0))
         while (self._folder / f"hang.{os.getpid()}").exists():
             time.sleep(1)
+        seconds = self.settings["step"] * self._random.uniform(1 - SPREAD, 1 + SPREAD)
+        self._pass_ends_at = time.monotonic() + seconds
+        self._idle_at = self._pass_ends_at
+        self._work += seconds
         self._steps += 1
 
-    @contextlib.contextmanager
-    def working(self, sign: int = 1) -> Iterator[None]:
-        """Adds the enclosed time to the work. A `sign` of -1 takes a nested part out again."""
-        began = time.monotonic()
-        try:
-            yield
-        finally:
-            self._work += sign * (time.monotonic() - began)
+    def on_all_reduce_in_pass(self) -> None:
+        """Such an all-reduce runs beside the pass, except for the last one."""
+        self._idle_at = self._pass_ends_at + LAST_ALL_REDUCE_SECONDS
+
+    def wait_for_gpu(self) -> None:
+        time.sleep(max(self._idle_at - time.monotonic(), 0.0))
 
     def committed(self, sync_step: int, healed: bool, weights: Iterable[Any], **more: Any) -> None:
         from emulated_gpu.collectives import host_view

@@ -58,6 +58,13 @@ def main() -> None:
         lighthouse_addr=settings["lighthouse"],
         replica_id=f"replica_{replica}",
     )
+
+    def average_in_pass(weight: torch.Tensor) -> None:
+        clock.on_all_reduce_in_pass()
+        manager.allreduce(weight.grad).wait()
+
+    for weight in model.parameters() if per_step else ():
+        weight.register_post_accumulate_grad_hook(average_in_pass)
     optimizer = torchft.Optimizer(manager, inner) if per_step else inner
     with contextlib.nullcontext() if per_step else DiLoCo(manager, [model], inner, outer, settings["sync_steps"]):
         rates.slow_down_torch()
@@ -65,11 +72,9 @@ def main() -> None:
             step = manager.current_step()
             before = heals[0]
             optimizer.zero_grad()
-            with clock.working():
-                clock.run_gpu()
-                model(torch.randn(2, WIDTH, device="cuda")).pow(2).mean().backward()
-            for weight in model.parameters() if per_step else ():
-                manager.allreduce(weight.grad).wait()
+            clock.start_pass()
+            model(torch.randn(2, WIDTH, device="cuda")).pow(2).mean().backward()
+            clock.wait_for_gpu()
             optimizer.step()
             if manager.current_step() > step and manager.errored() is None:
                 profile = rates.take_profile()

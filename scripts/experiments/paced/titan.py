@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -17,7 +16,6 @@ from slurm_ft.train.config_registry import llama3_debugmodel
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.state.shards import local
-from slurm_ft.train.titan.per_step import PerStep
 from slurm_ft.train.titan.trainer import Trainer
 
 
@@ -38,6 +36,7 @@ def config() -> Any:
 class Pacer:
     def __init__(self) -> None:
         self._clock = Clock()
+        self._is_in_pass = False
 
     def train(self, original: Any, trainer: Trainer) -> None:
         self._trainer = trainer
@@ -45,9 +44,7 @@ class Pacer:
         self._rates.slow_down_torch()
         self._rates.slow_down_transport(ManagerView(trainer.manager).transport)
         wrap(trainer, "forward_backward_step", self._run_pass)
-        wrap(upstream.Trainer, "train_step", self._compute)
-        wrap(trainer.manager, "local_step", self._synchronize)
-        wrap(PerStep, "_reduce_in_backward", self._reduce)
+        wrap(trainer.manager, "allreduce", self._all_reduce)
         wrap(trainer, "train_step", self._record_commit)
         original(trainer)
 
@@ -55,22 +52,20 @@ class Pacer:
         return map(local, self._trainer.model_parts[0].parameters())
 
     def _run_pass(self, original: Any, **batch: Any) -> Any:
-        self._clock.run_gpu()
-        return original(**batch)
+        self._clock.start_pass()
+        self._is_in_pass = True
+        result = original(**batch)
+        self._is_in_pass = False
+        if self._trainer.sync is not None:  # an inner step checks its gradient at once
+            self._clock.wait_for_gpu()
+        return result
 
-    def _compute(self, original: Any, *args: Any) -> None:
-        with self._clock.working():
-            original(*args)
-
-    @contextlib.contextmanager
-    def _synchronize(self, original: Any) -> Iterator[None]:
-        with self._clock.working(sign=-1), original():
-            yield
-
-    def _reduce(self, original: Any, *args: Any) -> None:
-        with self._clock.working(sign=-1):
-            original(*args)
-            torch.cuda.synchronize()
+    def _all_reduce(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._is_in_pass:
+            self._clock.on_all_reduce_in_pass()
+        else:
+            self._clock.wait_for_gpu()
+        return original(*args, **kwargs)
 
     def _record_commit(self, original: Any, batches: Any) -> None:
         manager = self._trainer.manager

@@ -53,7 +53,7 @@ class Communicator:
         while not future.done():  # a daemon thread that returns from C++ at interpreter exit would crash
             if self._aborted:
                 return
-            time.sleep(pause := min(1.5 * pause, 0.02))
+            time.sleep(pause := min(1.5 * pause, 0.003))
         future.wait()
         with self._mutex:
             if task in self._pending:

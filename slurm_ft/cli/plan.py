@@ -66,6 +66,12 @@ from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 @click.option(
     "--reconnect", type=DURATION_WITH_UNIT, help="Time to rebuild the process group when a replica leaves or rejoins."
 )
+@click.option(
+    "--step-price",
+    type=DURATION_WITH_UNIT,
+    help="What a step in per-step mode takes more than without slurm-ft, which `slurm-ft check --training` measures.  "
+    "[default: 0.02s]",
+)
 @click.option("--nodes-per-replica", "nodes", type=click.IntRange(1), metavar="N",
               help="Number of nodes per replica.  [default: chosen by the planner]")  # fmt: skip
 @click.option(

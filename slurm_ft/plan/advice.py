@@ -32,6 +32,10 @@ WEIGHTS_FRACTION = 1 / 3
 """The fraction of the training state that replicas average: the weights, but not AdamW's two moments."""
 SYNC_TIME_FRACTION = 0.02
 """The fraction of the time that sync steps may take."""
+BACKWARD_FRACTION = 0.5
+"""The fraction of a training step that an all-reduce can overlap with."""
+STEP_PRICE_SECONDS = 0.02
+"""What the vote and the late start of the update add to a step in per-step mode, as scripts/bench/step models it."""
 SYNC_RATE_PER_GPU = 20e9
 """Bytes per second. Each GPU has a card of 400 Gb/s, but DiLoCo spends over half of a sync on copies to the host."""
 HEAL_RATE_PER_GPU = 3e9
@@ -52,7 +56,8 @@ class PlanInputs:
 
     Sizes are in bytes, bandwidths in bytes per second per node, and times in seconds. `state` is the size of the
     training state; without it, the plan has no checkpoint interval. `hosts` counts all nodes, and `nodes` those of one
-    replica. `network` is the default of both `sync_rate` and `heal_rate`.
+    replica. `network` is the default of both `sync_rate` and `heal_rate`. `step_price` is what a step in per-step mode
+    takes more than without slurm-ft, besides the quorum.
     """
 
     hosts: int
@@ -77,6 +82,18 @@ class PlanInputs:
     copies: int = 1
     sync_rate: float | None = None
     heal_rate: float | None = None
+    step_price: float = STEP_PRICE_SECONDS
+
+    @property
+    def rate_of_syncs(self) -> float:
+        return self.sync_rate or self.network or self.gpus * SYNC_RATE_PER_GPU
+
+    def all_reduce_seconds(self, nodes: int) -> float:
+        return 2 * WEIGHTS_FRACTION * (self.state or 0.0) / (nodes * self.rate_of_syncs)
+
+    def per_step_seconds(self, replicas: int) -> float:
+        """Returns a step's price in per-step mode. Plain data parallelism has the same all-reduce."""
+        return self.step_price + QUORUM_SECONDS * replicas**2
 
     def workload(self, nodes: int, sync_steps: int | None) -> MemoryWorkload:
         mode = self.mode or ("per-step" if sync_steps == 1 else "diloco")
@@ -103,6 +120,11 @@ class Plan:
         """The median, lowest and highest goodput of the simulated runs."""
         values = [outcome.goodput for outcome in self.outcomes]
         return median(values), min(values), max(values)
+
+    @property
+    def price(self) -> float:
+        """The fraction of the time by which replicas are slower than plain data parallelism while nothing fails."""
+        return _price(self.inputs, self.setting)
 
     @property
     def workload(self) -> MemoryWorkload:
@@ -149,15 +171,19 @@ class Plan:
 
 def plan(inputs: PlanInputs) -> Plan:
     """Chooses the settings and simulates them. Raises UsageError if the inputs are infeasible."""
+    prefers_per_step = _prefers_per_step(inputs)
+    if prefers_per_step:
+        inputs = replace(inputs, sync_steps=1)
     nodes, why_nodes = _nodes(inputs)
     spares, minimum, why_spares = _spares(inputs, nodes)
     replicas = (inputs.hosts - spares) // nodes
-    sync_rate = inputs.sync_rate or inputs.network or inputs.gpus * SYNC_RATE_PER_GPU
-    heal_rate = inputs.heal_rate or inputs.network or min(inputs.gpus * HEAL_RATE_PER_GPU, sync_rate)
+    heal_rate = inputs.heal_rate or inputs.network or min(inputs.gpus * HEAL_RATE_PER_GPU, inputs.rate_of_syncs)
     state = inputs.state or 0.0
-    syncing = 2 * WEIGHTS_FRACTION * state / (nodes * sync_rate) if replicas > 1 else 0.0
+    syncing = inputs.all_reduce_seconds(nodes) if replicas > 1 else 0.0
     syncing += QUORUM_SECONDS * replicas**2 if syncing else 0.0
     sync, why_sync = _sync(inputs, syncing)
+    if prefers_per_step:
+        why_sync = f"the all-reduce takes {format_duration(inputs.all_reduce_seconds(nodes))}, beside the backward pass"
     setting = Setting(
         replicas=replicas,
         nodes=nodes,
@@ -184,6 +210,8 @@ def plan(inputs: PlanInputs) -> Plan:
         "synchronise": Choice("every step" if sync == 1 else f"every {sync} steps", why_sync),
         "quorum": _quorum(replicas),
     }
+    if replicas > 1:
+        choices["price"] = _price_against_gain(inputs, setting)
     if inputs.state is not None and replicas > 1:
         why_heal = f"at {format_size(heal_rate)}/s per node; `slurm-ft check --hosts` measures --heal-rate"
         choices["heal"] = Choice(format_duration(setting.healing), why_heal)
@@ -240,6 +268,52 @@ def _quorum(replicas: int) -> Choice:
     if replicas > MAX_REPLICAS:
         why += f", and this plan has {replicas}: raise --nodes-per-replica"
     return Choice(f"{max(QUORUM_SECONDS * replicas**2, 0.01):.2f} s", why)
+
+
+def _prefers_per_step(inputs: PlanInputs) -> bool:
+    """Returns whether to choose per-step mode, which trains the model of plain data parallelism, over DiLoCo."""
+    is_open = inputs.sync_steps is None and inputs.mode is None and inputs.fragments == 1
+    if not is_open or not inputs.state:
+        return False
+    nodes, _ = _nodes(replace(inputs, sync_steps=1))
+    replicas = inputs.hosts // nodes
+    is_hidden = inputs.all_reduce_seconds(nodes) <= BACKWARD_FRACTION * inputs.step
+    is_cheap = inputs.per_step_seconds(replicas) <= SYNC_TIME_FRACTION * inputs.step
+    return replicas > 1 and is_hidden and is_cheap
+
+
+def _sync_seconds(inputs: PlanInputs, setting: Setting) -> float:
+    if setting.replicas == 1:
+        return 0.0
+    if setting.sync_steps > 1:
+        return setting.syncing
+    return inputs.per_step_seconds(setting.replicas)
+
+
+def _price(inputs: PlanInputs, setting: Setting) -> float:
+    return _sync_seconds(inputs, setting) / (setting.sync_steps * setting.step)
+
+
+def _gain(setting: Setting) -> float:
+    """Returns the fraction of the time that replicas can save.
+
+    It is what one model on all nodes loses by the failures that replicas outlive, with the best checkpoint interval:
+    the checkpoints, the steps since the last one, and a restart in another job.
+    """
+    rate = setting.hosts * sum(rate for cause, rate in setting.rates.items() if cause is not SimulatedCause.RUN)
+    saving = setting.saving / setting.replicas  # all nodes would write
+    return min(1.0, math.sqrt(2 * saving * rate) + rate * setting.recovery.restart)
+
+
+def _price_against_gain(inputs: PlanInputs, setting: Setting) -> Choice:
+    price = _price(inputs, setting)
+    gain = _gain(setting)
+    why = f"{format_duration(_sync_seconds(inputs, setting))} per sync; "
+    if price > gain and inputs.state is not None:
+        why += f"one replica would be faster, since failures cost it only {100 * gain:.2g} %"
+    else:
+        why += f"without replicas, failures would cost {100 * gain:.2g} %"
+    return Choice(f"{100 * price:.2g} %" if price < 0.1 else f"{100 * price:.0f} %", why)
 
 
 def _sync(inputs: PlanInputs, seconds: float) -> tuple[int, str]:

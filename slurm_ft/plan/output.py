@@ -60,6 +60,7 @@ def plan_to_json(plan: Plan) -> dict[str, Any]:
         "nodes_per_replica": setting.nodes,
         "save_every": None if plan.inputs.state is None else round(setting.save_every, 1),
         "goodput": {"median": round(middle, 5), "low": round(low, 5), "high": round(high, 5)},
+        "price": round(plan.price, 5),
         "memory": None if plan.inputs.state is None else plan.workload.to_json(),
         "warnings": plan.warnings,
         "runs": len(plan.outcomes),

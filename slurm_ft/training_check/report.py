@@ -64,6 +64,8 @@ def _figure_lines(figures: Mapping[str, Any]) -> Iterator[str]:
     step = figures["step_seconds"]
     plain = figures["plain_step_seconds"]
     yield f"step time: {1e3 * step:.0f} ms, {step / plain:.2f} times the plain training's {1e3 * plain:.0f} ms"
+    if (price := figures.get("step_price_seconds")) is not None:
+        yield f"price of a step: {1e3 * price:+.1f} ms against DDP without slurm-ft"
     for seconds, repeated in zip(figures["recovery_seconds"], figures["repeated_updates"], strict=True):
         yield f"recovery: {seconds:.1f} s from the kill to the next update; {plural(repeated, 'update')} repeated"
     if figures["has_survived_abort"]:

@@ -145,7 +145,10 @@ def _speed(plan: PartPlan, plain: ScriptOutcome, protected: ScriptOutcome) -> di
         last: int = plan.task["timed_steps"]
         return (times[last] - times[WARMUP_STEPS]) / (last - WARMUP_STEPS)
 
-    return {"step_seconds": mean_step(protected), "plain_step_seconds": mean_step(plain)}
+    figures = {"step_seconds": mean_step(protected), "plain_step_seconds": mean_step(plain)}
+    if plan.store is ExpectedStore.OTHER_REPLICA:
+        figures["step_price_seconds"] = figures["step_seconds"] - figures["plain_step_seconds"]
+    return figures
 
 
 def _recovery(plan: PartPlan, protected: ScriptOutcome) -> dict[str, Any]:

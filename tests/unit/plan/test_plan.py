@@ -117,7 +117,7 @@ def test_modeled_subset_matches_a_full_simulation(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_plan_uses_each_host_and_submit_takes_its_options() -> None:
-    advised = advice.plan(inputs(hosts=61, state=600e9))
+    advised = advice.plan(inputs(hosts=61, state=600e9, mode="diloco"))
     setting = advised.setting
     assert setting.replicas * setting.nodes + setting.spares == 61 and setting.nodes == 3
     argv = shlex.split(advised.submit)
@@ -228,12 +228,13 @@ def memory_plan(*options):
 @pytest.mark.parametrize(
     ("options", "per_gpu", "per_node"),
     [
-        ([], 28, 192),
+        ([], 16, 96),
+        (["--mode=diloco"], 28, 192),
         (["--fragments=4"], 22, 192),
         (["--mode=per-step"], 16, 96),
         (["--mode=local-sgd"], 20, 96),
-        (["--keeper=live"], 32, 224),
-        (["--keeper=snapshot", "--copies=2"], 28, 832),
+        (["--mode=diloco", "--keeper=live"], 32, 224),
+        (["--mode=diloco", "--keeper=snapshot", "--copies=2"], 28, 832),
     ],
 )
 def test_memory_of_8b_follows_the_options(options, per_gpu, per_node):
@@ -267,9 +268,35 @@ def test_plan_adds_nodes_or_warns_when_memory_is_short(options, warning):
     ],
 )
 def test_syncs_and_heals_have_their_own_rates(options: list[str], sync: str, heal: str) -> None:
-    reasons = memory_plan("--parameters=8B", *options)[0]["reasons"]
+    reasons = memory_plan("--parameters=8B", "--mode=diloco", *options)[0]["reasons"]
     assert f"a sync takes {sync};" in reasons["synchronise"]
     assert f"at {heal} per node" in reasons["heal"]
+
+
+@pytest.mark.parametrize(
+    ("options", "sync_steps", "price"),
+    [
+        ([], 1, (0.02 + 2.1e-6 * 16**2) / 10),
+        (["--step-price=0.1s"], 1, (0.1 + 2.1e-6 * 16**2) / 10),
+        (["--step-price=0.3s"], 3, 0.4005 / 30),
+        (["--sync-rate=8GB/s"], 41, 8.0005 / 410),
+        (["--mode=diloco"], 3, 0.4005 / 30),
+        (["--nodes-per-replica=16"], 1, 0),
+    ],
+    ids=["default", "measured", "too expensive", "slow network", "given mode", "one replica"],
+)
+def test_price_of_a_step_decides_the_mode(options, sync_steps, price):
+    result, _ = memory_plan("--parameters=8B", *options)
+    assert result["sync_steps"] == sync_steps
+    assert result["price"] == pytest.approx(price, abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("step", "text"),
+    [("10s", "without replicas, failures would cost 0.25 %"), ("1.2s", "one replica would be faster")],
+)
+def test_price_is_compared_with_what_replicas_save(step, text):
+    assert text in memory_plan("--parameters=8B", f"--step={step}")[0]["reasons"]["price"]
 
 
 def test_heal_uses_the_rate_of_all_nodes_of_a_replica() -> None:

@@ -56,6 +56,11 @@ def test_good_training_passes_with_its_figures():
     assert result.verdict == "passed" and not result.remedy
 
 
+def test_replicas_get_the_price_of_a_step():
+    lines = [line.strip() for line in report.result_lines(judged("replicas", stall=0.06))]
+    assert "price of a step: +12.0 ms against DDP without slurm-ft" in lines
+
+
 @pytest.mark.parametrize(
     ("name", "protected", "kind", "text"),
     [

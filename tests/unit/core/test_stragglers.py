@@ -241,7 +241,10 @@ def test_work_time_excludes_waits_and_ends_at_the_first_reduction() -> None:
     lap.pause()
     with lap.waiting():
         work(10.0)
-    assert lap.next() == 3.0
+    with lap.working():
+        work(0.5)
+    work(10.0)
+    assert lap.next() == 3.5
 
 
 def test_meter_reports_shares_and_resets_after_an_irregular_vote(monkeypatch: pytest.MonkeyPatch) -> None:

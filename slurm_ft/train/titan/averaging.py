@@ -73,11 +73,12 @@ class GradientAverager:
         self._device = device
         self._parameters = parameters
         self._stream = SideStream(device)
-        remaining = {parameter for parameter in parameters if parameter.requires_grad}
+        remaining = set(parameters)
         self._buckets: list[_Bucket] = []
         for unit in units:
-            self._buckets += _buckets_of(parameter for parameter in unit if parameter in remaining)
-            remaining.difference_update(unit)
+            trainable = [parameter for parameter in unit if parameter in remaining and parameter.requires_grad]
+            self._buckets += _buckets_of(trainable)
+            remaining.difference_update(trainable)
         self.can_overlap = bool(self._buckets)
         for bucket in self._buckets:
             for parameter in bucket.parameters:

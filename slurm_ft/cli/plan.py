@@ -69,8 +69,8 @@ from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 @click.option(
     "--step-price",
     type=DURATION_WITH_UNIT,
-    help="What a step in per-step mode takes more than without slurm-ft, which `slurm-ft check --training` measures.  "
-    "[default: 0.02s]",
+    help="What a step in per-step mode takes more than without slurm-ft. `slurm-ft check --training` measures it.  "
+    "[default: 20ms]",
 )
 @click.option("--nodes-per-replica", "nodes", type=click.IntRange(1), metavar="N",
               help="Number of nodes per replica.  [default: chosen by the planner]")  # fmt: skip

@@ -310,7 +310,9 @@ def _price_against_gain(inputs: PlanInputs, setting: Setting) -> Choice:
     gain = _gain(setting)
     why = f"{format_duration(_sync_seconds(inputs, setting))} per sync; "
     if price > gain and inputs.state is not None:
-        why += f"one replica would be faster, since failures cost it only {100 * gain:.2g} %"
+        why += (
+            f"failures would cost one replica only {100 * gain:.2g} %, so consider --nodes-per-replica {inputs.hosts}"
+        )
     else:
         why += f"without replicas, failures would cost {100 * gain:.2g} %"
     return Choice(f"{100 * price:.2g} %" if price < 0.1 else f"{100 * price:.0f} %", why)
@@ -322,10 +324,10 @@ def _sync(inputs: PlanInputs, seconds: float) -> tuple[int, str]:
     if not seconds:
         return 1, "there is only one replica, or the state size is unknown"
     steps = max(1, math.ceil(seconds / (SYNC_TIME_FRACTION * inputs.step)))
-    return (
-        steps,
-        f"a sync takes {format_duration(seconds)}; this keeps syncing within {SYNC_TIME_FRACTION:.0%} of the time",
-    )
+    why = f"a sync takes {format_duration(seconds)}; this keeps syncing within {SYNC_TIME_FRACTION:.0%} of the time"
+    if steps > 1 and inputs.mode is None and inputs.fragments == 1:
+        why += " with DiLoCo, which per-step mode would exceed"
+    return steps, why
 
 
 def node_loss_rate(rates: Rates) -> float:

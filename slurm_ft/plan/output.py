@@ -32,6 +32,8 @@ def plan_lines(plan: Plan) -> Iterator[str]:
     yield f"a failure every {mtbf} (rates: {plan.inputs.rates.source})"
     yield ""
     spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(plan.outcomes)} simulated runs"
+    if plan.price:
+        spread += ", before the price"
     rows = {**plan.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
     if plan.inputs.state is not None:
         device = plan.workload.device

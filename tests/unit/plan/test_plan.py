@@ -293,7 +293,7 @@ def test_price_of_a_step_decides_the_mode(options, sync_steps, price):
 
 @pytest.mark.parametrize(
     ("step", "text"),
-    [("10s", "without replicas, failures would cost 0.25 %"), ("1.2s", "one replica would be faster")],
+    [("10s", "without replicas, failures would cost 0.25 %"), ("1.2s", "so consider --nodes-per-replica 16")],
 )
 def test_price_is_compared_with_what_replicas_save(step, text):
     assert text in memory_plan("--parameters=8B", f"--step={step}")[0]["reasons"]["price"]

@@ -379,6 +379,7 @@ def test_rank_that_missed_the_heal_fails_before_its_all_reduce(monkeypatch):
     timer = SimpleNamespace(pause=lambda: None)
     manager = bare(0, 3, ["a"], _timer=timer, _checkpoint_transport=None, report_error=lambda _: calls.append("abort"))
     manager._heal_barrier = SimpleNamespace(before_collective=lambda: None)
+    manager._pg = None
     manager.allreduce(torch.ones(1))
     assert calls == ["abort", "all-reduce"]
     with pytest.raises(RuntimeError, match="its replica was healed to 3"):

@@ -326,7 +326,7 @@ def abort_comes_during_a_launch():
     group = group_of_one()
     abort = threading.Timer(0.1, group.abort)
     abort.start()
-    with pytest.raises(RuntimeError, match="aborted"):
+    with pytest.raises(RuntimeError, match=r"aborted|NCCL operation failed"):  # the latter from nccl2's Work
         while True:
             all_reduce(group)
     abort.join()

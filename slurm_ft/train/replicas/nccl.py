@@ -117,11 +117,13 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     """Creates a group and completes one collective in it. Aborts the group if that fails or `result` is canceled."""
     import torch
 
+    from slurm_ft.train.replicas.streams import HIGH_PRIORITY
+
     group = None
     try:
         torch.cuda.set_device(device)
         group = nccl2.adapted(create) if nccl2.is_in_use() else GuardedGroup(create())
-        stream = torch.cuda.Stream()  # does not wait for the kernels of the training step
+        stream = torch.cuda.Stream(priority=HIGH_PRIORITY)  # does not wait for the kernels of the training step
         with torch.cuda.stream(stream):
             group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()
         deadline = time.monotonic() + FIRST_COLLECTIVE_SECONDS

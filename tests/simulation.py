@@ -32,6 +32,7 @@ from slurm_ft.controller.history import History
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.results import NO_RESULT
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.launch.base import Ended
@@ -683,7 +684,8 @@ class Simulation:
         if lost := [vote for vote, agent in self.votes.items() if agent.left and vote not in counts]:
             self.broken(f"commits are not in the log: {lost[:3]}")
         why = (self.log.disk + self.log.waiting)[-1].data["why"]
-        writer_was_hit = "did not finish writing the last checkpoint" in why and self.last_fault
+        lacks_result = "did not finish writing the last checkpoint" in why or NO_RESULT in why
+        writer_was_hit = lacks_result and self.last_fault
         if self.code != self.expected_code and not writer_was_hit:
             self.broken(f"the run ended with exit code {self.code}: {why}")
 

@@ -169,9 +169,13 @@ class TrainingTracker:
         self._supervisor.record(Kind.QUORUM, replica, **protocol.payload(report))
 
     def _on_commit(self, replica: int, report: protocol.Commit, now: float) -> None:
+        step_before = self.progress.of(replica).step
         self.progress.commit(replica, report, self._clock() - report.get("age", 0.0))
         if self._is_current(replica, report["attempt"]):
-            self._hangs.moved(replica, now)
+            if report.get("committed") or self.progress.of(replica).step != step_before:
+                self._hangs.moved(replica, now)
+            else:
+                self._hangs.vote_failed(replica, now)
         self._supervisor.record(Kind.COMMIT, replica, **protocol.payload(report))
         if report.get("committed"):
             self._check_resumed(replica, report.get("train_step") or None)
@@ -196,8 +200,12 @@ class TrainingTracker:
                 self._supervisor.record(Kind.COMMIT, replica, **event.data, age=self._clock() - event.t)
             return
         self._supervisor.commits.add(replica, report["n"], new)
+        step_before = progress.step
         self.progress.commits(replica, new)
-        self._hangs.moved(replica, now, len(new), new.step_seconds)
+        if new.committed or progress.step != step_before:
+            self._hangs.moved(replica, now, len(new), new.step_seconds)
+        else:
+            self._hangs.vote_failed(replica, now)
 
     def _on_stepped(self, replica: int, report: protocol.Stepped) -> None:
         if self._restored.get(replica) == report["attempt"] and not report.get("loaded"):

@@ -115,7 +115,7 @@ def persistent_failure(now: float, state: RunState, policy: Policy) -> str:
     if not state.failures or state.has_overcome(state.failures[-1]):
         return ""
     failures = [past for past in state.failures if not state.has_overcome(past)]
-    if _enough_replicas_train(_unaffected(failures, state), policy):
+    if _enough_replicas_train(_unaffected(failures, state), state.required_replicas(policy.min_replicas)):
         return ""  # those that fail are restarted or given up one by one
     # What a test has confirmed need not recur, and each further attempt would wait for a long timeout.
     times = 1 if failures[-1].signature == network_faults.SIGNATURE else policy.same_failures
@@ -178,6 +178,6 @@ def _hangs_on_unknown_node(replica: Replica) -> bool:
     return replica.failure is not None and replica.failure.hung and not replica.failure.host
 
 
-def _enough_replicas_train(replicas: list[Replica], policy: Policy) -> bool:
+def _enough_replicas_train(replicas: list[Replica], required: int) -> bool:
     healthy = [replica for replica in replicas if replica.state in (State.TRAINING, State.FINISHED, State.DONE)]
-    return len(healthy) >= policy.min_replicas and any(replica.state is State.TRAINING for replica in healthy)
+    return len(healthy) >= required and any(replica.state is State.TRAINING for replica in healthy)

@@ -194,9 +194,11 @@ def _save_is_open(now: float, state: RunState, save: saves.PendingSave, policy: 
         return False
     if state.uses_torchft and {number for number, _ in pending} <= holders.outdated_for_good(state):
         return False
-    # A replica that is still joining has nothing to add to a complete checkpoint.
+    # A replica that is still joining adds nothing to a complete checkpoint, and has nothing to save without a quorum.
     only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
-    return not (only_joining and saves.outcome(save, True).complete)
+    has_state = any(replica.state is State.TRAINING or replica.healed_steps for replica in state.replicas)
+    will_never_train = bool(state.stop) and not has_state and len(state.running) < policy.min_replicas
+    return not (only_joining and (will_never_train or saves.outcome(save, True).complete))
 
 
 def _is_still_saving(replica: Replica, state: RunState, save: saves.PendingSave) -> bool:

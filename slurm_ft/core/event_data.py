@@ -25,6 +25,7 @@ class FailureDetails(TypedDict, total=False):
     link: bool  # its node cannot reach the other replicas
     parted: bool  # its weights have diverged
     nonfinite: bool
+    signature: str  # identifies an error that has not ended its rank, for detecting a crash loop
     index: int  # the position of the reporting node in the replica
     n: int  # this and the following are those of `protocol.RankFailed`
     code: int | None
@@ -176,7 +177,7 @@ UndeclaredKind = Literal[
     Kind.SAVE_PAUSED, Kind.SAVE_EXTENDED, Kind.MEMORY_SHORT, Kind.MEMORY_RELEASED, Kind.STATE_GIVEN_UP, Kind.PHASE,
     Kind.PHASES, Kind.QUORUM, Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.TORCHFT_ERROR, Kind.TRANSFER,
     Kind.NONFINITE, Kind.MEMBER, Kind.MEMBER_LEFT, Kind.BATCHES, Kind.DATA_MODE, Kind.SURVIVORS_TOLD, Kind.LAYOUT,
-    Kind.PROTECTION, Kind.SEPARATE, Kind.WEIGHTS, Kind.INJECTED, Kind.KEEPER, Kind.NOTE,
+    Kind.PROTECTION, Kind.SEPARATE, Kind.WEIGHTS, Kind.INJECTED, Kind.KEEPER, Kind.NOTE, Kind.WEIGHTS_SAVED,
 ]  # fmt: skip
 """All other kinds. With `Kind` in its place, a wrong call for a declared kind would match the overload for these."""
 

@@ -101,6 +101,7 @@ class Kind(StrEnum):
     NONFINITE = "nonfinite"  # a node has computed a non-finite gradient
     MEMBER = "member"
     MEMBER_LEFT = "member_left"  # the script has shut its Managers down, and still runs
+    WEIGHTS_SAVED = "weights_saved"  # a rank has succeeded, and had saved weights after its last commit
     BATCHES = "batches"
     DATA_MODE = "data_mode"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure

@@ -1,7 +1,7 @@
 """Detects hung replicas from their progress and that of their peers.
 
-A replica moves when it reports a new training step or a commit. It hangs if it has not moved for longer than both
-`hang_after` and FACTOR times its median step time, and one of these holds:
+A replica moves when it reports a new training step or a commit, but not a failed vote. It hangs if it has not moved for
+longer than both `hang_after` and FACTOR times its median step time, and one of these holds:
 
 - A peer kept moving throughout the second half of that time. If all replicas stall together, they may be waiting for
   data or a checkpoint, and a restart would lose their state. A peer that has only just resumed proves nothing. A
@@ -10,6 +10,9 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
   (controller/detect/quorum_waits.py).
 - It is the only replica still training, and GRACE_FACTOR times `hang_after` has passed.
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
+
+The first two do not count a pause that the torchft peers have shared (shared_pauses.py). Only the last applies to a
+replica that keeps voting: failed_votes.py and controller/detect/links.py find the one at fault.
 
 If a stop runs out of time while peers wait for a quorum, a much shorter time replaces `hang_after`, so that they save.
 
@@ -36,16 +39,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from slurm_ft.core import holders
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
+from slurm_ft.core.shared_pauses import SharedPauses
 from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
-from slurm_ft.core.timeouts import startup_limit
+from slurm_ft.core.timeouts import GRACE_FACTOR, startup_limit
 from slurm_ft.util.statistics import median
 
 FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""
-GRACE_FACTOR = 10.0
-"""Multiplies `hang_after` if no peer moves or the step time is unknown: the replica may be saving a checkpoint."""
 LAST_CALL = 1 / 3
 """With this share of `save_within` left, a stop is out of time: it would have been extended at one half."""
 FINISHING_HINT = f'; if the script has more to do after its training, call report_phase("{AFTER_TRAINING}") first'
@@ -98,10 +100,14 @@ def hanging(
 
 
 def deadlocked(
-    step_times: Mapping[int, StepTimes], training: frozenset[int], now: float, hang_after: float
+    step_times: Mapping[int, StepTimes],
+    training: frozenset[int],
+    now: float,
+    hang_after: float,
+    waiting: frozenset[int] = frozenset(),
 ) -> dict[int, float]:
     """If all training replicas have stalled for too long, returns the first to stall and its seconds without
-    progress."""
+    progress. Those in `waiting` come last."""
     stalled = {replica: now - step_times[replica].moved_at for replica in training if replica in step_times}
     for replica, seconds in stalled.items():
         timeout = hang_timeout(step_times[replica], step_times.values(), hang_after)
@@ -109,7 +115,7 @@ def deadlocked(
             return {}
     if not stalled:
         return {}
-    first = max(stalled, key=lambda replica: stalled[replica])
+    first = max(stalled, key=lambda replica: (replica not in waiting, stalled[replica]))
     return {first: stalled[first]}
 
 
@@ -150,6 +156,7 @@ class HangDetector:
         self._evaluating: set[int] = set()
         self._waiting: frozenset[int] = frozenset()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
+        self._voted_at: dict[int, float] = {}  # and its last failed vote
         self._hang_after = hang_after
         self._min_replicas = min_replicas
         self._step_times: dict[int, StepTimes] = {}
@@ -158,6 +165,7 @@ class HangDetector:
         self._waited_at: dict[int, float] = {}
         self._idle_until: dict[int, float] = {}  # on the event log's clock
         self.startups = StartupActivity()
+        self.pauses = SharedPauses()
         self._enough = True  # enough replicas for a quorum are running or starting
 
     def started(self, replica: int) -> None:
@@ -165,9 +173,11 @@ class HangDetector:
         self._step_times.pop(replica, None)
         self._reporting.discard(replica)
         self._stepped_at.pop(replica, None)
+        self._voted_at.pop(replica, None)
         self._exited.pop(replica, None)
         self._waits.pop(replica, None)
         self.startups.forget(replica)
+        self.pauses.forget(replica)
 
     def moved(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """Records that the replica reported a training step or a commit."""
@@ -175,6 +185,16 @@ class HangDetector:
             self._reporting.add(replica)
             self._step_times.pop(replica, None)  # reports may be much rarer than optimizer steps
         self._advance(replica, now, steps, step_seconds)
+
+    def vote_failed(self, replica: int, now: float) -> None:
+        """Records a failed vote, which shows only that the replica is alive."""
+        self._voted_at[replica] = now
+
+    def held_back(self, now: float) -> None:
+        """Restarts the timers of the replicas that vote in vain while a newer state is awaited, which has a timeout."""
+        for replica in self._voted_at.keys() & self._step_times.keys():
+            if self._is_voting(replica, now):
+                self.excuse(replica, now)
 
     def optimizer_stepped(self, replica: int, now: float) -> None:
         self._stepped_at[replica] = now
@@ -288,7 +308,7 @@ class HangDetector:
 
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
         """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
-        if self.all_ranks_wait(replica):
+        if self.all_ranks_wait(replica) or self._is_voting(replica.id, now):
             self._waited_at[replica.id] = now
         times = self._step_times.get(replica.id)
         active_at = max(self._waited_at.get(replica.id, -math.inf), times.moved_at if times else -math.inf)
@@ -304,7 +324,7 @@ class HangDetector:
         finished = state.uses_torchft and state.first_done is not None  # the rest may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
         stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
-        evaluating = {r.id for r in replicas if "eval" in r.phases.values()}
+        evaluating = {r.id for r in replicas if r.is_evaluating}
         for number in self._evaluating - evaluating:  # its evaluation must not count against the shorter timeout
             self.excuse(number, now)
         self._evaluating = evaluating
@@ -316,15 +336,34 @@ class HangDetector:
         self._waiting = waiting
         may_be_needed = alone and not (finished and state.writes.final_writer)  # to write the result
         # That the peers have finished early must not prolong a hang, and with it the job.
-        awaited = [n for n in progress.awaited if not may_be_needed or (finished and replicas[n].was_left_out_early)]
+        awaited = {r.id for r in replicas if progress.is_left_behind(r, state)} - waiting
+        if not may_be_needed:
+            awaited |= progress.awaited.keys()
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting, awaited)
+        hung = {r: seconds for r, seconds in self._without_shared(hung, state).items() if not self._is_voting(r, now)}
         if hung and not alone:
             hung = self._without_last_holder(hung, state)
         if not hung and self._quorum_possible(state, now):
-            hung = deadlocked(self._step_times, training, now, self._hang_after)
+            hung = deadlocked(self._step_times, training, now, self._hang_after, waiting)
             if hung:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
-        return {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
+        hung = {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
+        if hung:
+            for number in waiting - hung.keys():  # they have stalled for just as long, and need a moment to go on
+                self.excuse(number, now)
+        return hung
+
+    def _without_shared(self, hung: dict[int, float], state: RunState) -> dict[int, float]:
+        """Spares the replicas that are within their timeout, not counting a pause that their peers have shared."""
+        shared = self.pauses.shared({number: self._step_times[number].moved_at for number in hung}, state)
+
+        def is_hung(number: int) -> bool:
+            times = self._step_times[number]
+            usual_step = median(times.usual) if times.usual else 0.0
+            pause = max(0.0, shared[number] - usual_step)
+            return hung[number] - pause > hang_timeout(times, self._step_times.values(), self._hang_after)
+
+        return {number: seconds for number, seconds in hung.items() if is_hung(number)}
 
     def _find_blocking_stop(self, state: RunState, now: float, wall: float) -> dict[int, float]:
         """Returns the stalled replicas without which their peers get no quorum for the checkpoint of a stop."""
@@ -355,6 +394,9 @@ class HangDetector:
     def _optimizer_runs(self, replica: int, now: float) -> bool:
         return now - self._stepped_at.get(replica, -math.inf) <= self._hang_after
 
+    def _is_voting(self, replica: int, now: float) -> bool:
+        return now - self._voted_at.get(replica, -math.inf) <= self._hang_after
+
     def all_ranks_wait(self, replica: Replica) -> bool:
         """Returns whether all ranks of the replica wait for a quorum. If only some do, another rank may be hung."""
         return replica.state in RANKS_RUN and sum(self._waits.get(replica.id, {}).values()) >= replica.ranks
@@ -362,7 +404,8 @@ class HangDetector:
     def _quorum_possible(self, state: RunState, now: float) -> bool:
         """Returns whether enough replicas remain for a quorum. Resets the hang timers when that becomes true again."""
         before = self._enough
-        self._enough = sum(r.state not in FINAL | {State.PARKED} for r in state.replicas) >= self._min_replicas
+        active = sum(r.state not in FINAL | {State.PARKED} for r in state.replicas)
+        self._enough = active >= state.required_replicas(self._min_replicas)
         if self._enough and not before:
             self.reset_timers(now)
         return self._enough

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from slurm_ft.core import results
 from slurm_ft.core.state import RANKS_RUN, FinalModel, Replica, RunState, State
 
 
@@ -29,12 +30,26 @@ class Proposal:
 
 def newer_holders(proposal: Proposal, peers: Collection[int], state: RunState) -> list[Replica]:
     """Returns the replicas whose state forbids the commit, newest first. The `peers` run or have finished."""
+    holders = (replica for replica in _ahead(proposal, peers, state) if not _may_repeat(proposal, replica, state))
+    return sorted(holders, key=lambda replica: -replica.held_steps)
+
+
+def repeated_steps(proposal: Proposal, peers: Collection[int], state: RunState) -> int:
+    """Returns how many sync steps of peers that have left the training the sender may train again."""
+    gone = (replica for replica in _ahead(proposal, peers, state) if _may_repeat(proposal, replica, state))
+    return max((replica.held_steps - proposal.step for replica in gone), default=0)
+
+
+def describe_repetition(replica: int, verb: str, sync_steps: int) -> str:
+    steps = "sync step" if sync_steps == 1 else f"{sync_steps} sync steps"
+    return f"replica {replica} {verb} the last {steps} again, without the peers that had finished"
+
+
+def _ahead(proposal: Proposal, peers: Collection[int], state: RunState) -> list[Replica]:
     # A quorum whose own member has been further has rolled back on purpose.
     reached = max(proposal.step, *(state.replicas[number].sync_steps for number in {proposal.sender, *proposal.quorum}))
     outsiders = (state.replicas[number] for number in peers if number not in proposal.quorum)
-    ahead = (replica for replica in outsiders if replica.held_steps > reached)
-    holders = (replica for replica in ahead if not _may_repeat(proposal, replica, state))
-    return sorted(holders, key=lambda replica: -replica.held_steps)
+    return [replica for replica in outsiders if replica.held_steps > reached]
 
 
 def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
@@ -44,21 +59,29 @@ def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
         return False
     sender = state.replicas[proposal.sender]
     has_missed_last_step = holder.committed == proposal.step
-    return has_missed_last_step or _may_train_again(sender, state)
+    # A holder that has only left may be about to save the result, which a longer second history would overwrite.
+    return has_missed_last_step or (holder.has_finished and _may_train_again(sender, state))
 
 
 def _may_train_again(replica: Replica, state: RunState) -> bool:
     trains_since_finish = state.first_done is not None and replica.since >= state.first_done
     has_started_late = (replica.committed is None or trains_since_finish) and replica.failure is None
-    return has_started_late or may_finish_alone(replica, state)
+    return (has_started_late and _lacks_result(state)) or may_finish_alone(replica, state)
+
+
+def _lacks_result(state: RunState) -> bool:
+    return not state.writes.final_ids and not results.exists(state)
 
 
 def may_finish_alone(replica: Replica, state: RunState) -> bool:
-    """Returns whether the replica is behind only because we have held it back, or have ended the wait for it early.
+    """Returns whether the replica may train all steps that it has missed, because the run would have no result.
 
-    Under plain torchft it would have reached the end of its script, which may be the only writer of the result.
+    That is a replica 0 with a state of this training, or a member of a quorum with replica 0 that we have held back. A
+    restart without a heal may have begun at step 0.
     """
-    return replica.id in state.held_writers or (replica.id == 0 and replica.was_left_out_early)
+    has_state = replica.healed_steps > 0 or (replica.committed is not None and replica.failure is None)
+    is_writer = replica.id in state.held_writers or (replica.id == 0 and has_state)
+    return is_writer and _lacks_result(state)
 
 
 def has_finished(replica: Replica, state: RunState) -> bool:

@@ -92,6 +92,7 @@ COLLECTIVE = re.compile(
     r"|IBV_WC_|client socket has timed out|wait timeout after|" + LOST_CONTACT.pattern
 )
 """The errors of torch.distributed and its backends, whatever their cause."""
+TIMEOUT = re.compile(r"timed out|timeout", re.IGNORECASE)
 NO_MEMORY = re.compile(
     r"MemoryError|out of memory|std::bad_alloc|can't allocate memory|\[Errno 12\]|is killed by signal: Killed"
 )
@@ -129,6 +130,10 @@ def follows_peer_exit(failure: Mapping[str, Any]) -> bool:
 def is_of_collective(failure: Mapping[str, Any]) -> bool:
     """Returns whether a rank has failed while it communicated with the others, or connected to them."""
     return COLLECTIVE.search(_error_text(failure)) is not None
+
+
+def is_timeout(failure: Mapping[str, Any]) -> bool:
+    return TIMEOUT.search(_error_text(failure)) is not None
 
 
 def lost_contact(failure: Mapping[str, Any]) -> str:

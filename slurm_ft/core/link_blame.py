@@ -86,7 +86,8 @@ def retry_delay(host: str, state: RunState, min_replicas: int) -> float:
     while they are too few to train.
     """
     delay = RETRY_DELAYS.get(state.bad_links.get(host, 0), math.inf)
-    is_needed = sum(replica.state not in FINAL | {State.PARKED} for replica in state.replicas) < min_replicas
+    active = sum(replica.state not in FINAL | {State.PARKED} for replica in state.replicas)
+    is_needed = active < state.required_replicas(min_replicas)
     return min(delay, RETRY_DELAYS[1]) if is_needed else delay
 
 
@@ -153,8 +154,8 @@ def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunSt
         return "no other replica has the training state"
     spares = [host for host in state.spares if host not in state.unhealthy and host not in state.bad_links]
     remaining = sum(replica.state not in FINAL | {State.PARKED} for replica in others)
-    if remaining + min(len(spares), len(leaving)) < policy.min_replicas:
-        return f"no spare node is left, and --min-replicas is {policy.min_replicas}"
+    if remaining + min(len(spares), len(leaving)) < state.required_replicas(policy.min_replicas):
+        return f"no spare node is left, and {state.describe_minimum(policy.min_replicas)}"
     return ""
 
 

@@ -15,7 +15,7 @@ replica with the newest state is kept nevertheless.
 
 from __future__ import annotations
 
-from slurm_ft.core import holders, known_errors, lending, link_blame
+from slurm_ft.core import holders, known_errors, lending, link_blame, network_faults
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 
@@ -87,12 +87,14 @@ def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> b
     ]
     run_continues = any(other.state not in FINAL for other in others)
     remaining = sum(not other.is_given_up and other.state is not State.STOPPED for other in others)
-    return run_continues and remaining >= policy.min_replicas
+    return run_continues and remaining >= state.required_replicas(policy.min_replicas)
 
 
 def _is_awaited(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
     """Returns whether it is worth pausing the run for the replica's missing nodes."""
     in_time = replica.outage is not None and now - replica.outage.first < policy.outage_timeout
+    if policy.requeue and network_faults.has_bad_node(replica):  # other nodes are a better bet than a repair
+        return False
     if state.has_donor and state.bad_links.keys() >= set(replica.suspects):
         # The links may have recovered long ago. They are tried when the loss of another replica makes that necessary.
         in_time |= any(other.is_given_up and now - other.since < policy.outage_timeout for other in state.replicas)

@@ -1,9 +1,10 @@
 """Treats a lasting network fault within a replica as the failure of a node.
 
-The ranks' errors cannot locate it: all ranks time out or hang, and any may report first. So after a repeated failure of
-that kind, the replica waits while controller/detect/network_test.py tests its nodes in pairs.
+The ranks' errors cannot locate it: all ranks time out or hang, and any may report first. So after a hang, a timeout or
+a repeated error of a collective, the replica waits while controller/detect/network_test.py tests its nodes in pairs.
 
-- A node at fault counts as lost. When it is tried again, the test comes before the ranks.
+- A node at fault counts as lost. A run that needs it is requeued without waiting for its return. When it is tried
+  again, the test comes before the ranks.
 - If no pair works, that is an outage, even if the ranks only hang.
 - If the test passes or cannot run, the failure stays what it was.
 
@@ -19,7 +20,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.state import FINAL, Failure, Outage, Replica, RunState, State
 
 FAILURES_TO_TEST = 2
-"""The first restart must not wait: it cures most failures."""
+"""After a quick failure, the first restart must not wait: it cures most of them. A slow one costs more than a test."""
 IDLE = frozenset({State.READY, State.PENDING})
 """The states without ranks. In any other, a test might take GPU memory that they need."""
 SIGNATURE = "no two nodes can communicate"
@@ -35,7 +36,18 @@ def needs_test(replica: Replica, state: RunState) -> bool:
         return failure.link and not state.bad_links.keys().isdisjoint(replica.hosts)
     failures = max(replica.streak, replica.outage.failures if replica.outage else 0)
     is_last_attempt = failure.attempt == replica.attempt
-    return failures >= FAILURES_TO_TEST and is_last_attempt and _may_be_between_nodes(failure)
+    is_worth_a_test = failures >= FAILURES_TO_TEST or _was_slow(failure)
+    return is_worth_a_test and is_last_attempt and _may_be_between_nodes(failure)
+
+
+def has_bad_node(replica: Replica) -> bool:
+    """Returns whether a test has put the replica's last failure down to one of its nodes."""
+    failure = replica.failure
+    return failure is not None and failure.link and replica.tested_failure == failure.number
+
+
+def _was_slow(failure: Failure) -> bool:
+    return failure.hung or known_errors.is_timeout({"what": failure.what, "traceback": failure.traceback})
 
 
 def _may_be_between_nodes(failure: Failure) -> bool:

@@ -30,7 +30,8 @@ class Note(TypedDict):
     routine: NotRequired[bool]
     awaited: NotRequired[int | None]  # the replica's `ReplicaProgress.position`, or None once it has woken
     left_out: NotRequired[bool]
-    early: NotRequired[bool]
+    placeholders: NotRequired[int]
+    repeats: NotRequired[int]
     regroup: NotRequired[bool]
 
 
@@ -42,6 +43,8 @@ class Topic(Enum):
     AWAITED = auto()
     LEFT_OUT = auto()
     WOKEN = auto()
+    QUORUM_HELD = auto()
+    REPEATS = auto()
     REGROUP = auto()
     BAD_LOSS = auto()
     VOTES_FAILING = auto()
@@ -67,14 +70,24 @@ def awaited(what: str, seconds: float, position: int) -> Note:
     return {"text": f"{what}: no progress for {seconds:.0f} s", "age": seconds, "awaited": position}
 
 
-def left_out(what: str, seconds: float, position: int, is_early: bool = False) -> Note:
-    """Like `awaited`, but the quorum has stopped waiting. If that `is_early`, the Lighthouse had not."""
-    return awaited(what, seconds, position) | {"left_out": True, "early": is_early}
+def left_out(what: str, seconds: float, position: int) -> Note:
+    """Like `awaited`, but the quorum has stopped waiting."""
+    return awaited(what, seconds, position) | {"left_out": True}
 
 
 def woken(text: str) -> Note:
     """Ends `awaited` and `left_out`."""
     return {"text": text, "awaited": None}
+
+
+def quorum_held(text: str, placeholders: int) -> Note:
+    """Makes the Lighthouse wait beyond its join timeout, with this many placeholders. 0 ends that."""
+    return {"text": text, "placeholders": placeholders}
+
+
+def repeats(text: str, sync_steps: int) -> Note:
+    """The event's replica trains the last `sync_steps` of its peers again, because those have left the training."""
+    return {"text": text, "repeats": sync_steps}
 
 
 def regroup(text: str) -> Note:
@@ -133,6 +146,10 @@ def topic(event: Event) -> Topic | None:
         return Topic.LEFT_OUT
     if "awaited" in data:
         return Topic.WOKEN if data["awaited"] is None else Topic.AWAITED
+    if "placeholders" in data:
+        return Topic.QUORUM_HELD
+    if "repeats" in data:
+        return Topic.REPEATS
     if "failed_votes" in data:
         return Topic.VOTES_FAILING if data["failed_votes"] else Topic.VOTES_RECOVERED
     if data.get("held"):
@@ -161,9 +178,14 @@ def position_of(event: Event) -> int:
     return int(event.data["awaited"])
 
 
-def leaves_out_early(event: Event) -> bool:
-    """Returns whether this is `left_out` with `is_early`."""
-    return bool(event.data.get("early"))
+def placeholders_of(event: Event) -> int:
+    """Returns that argument of `quorum_held`."""
+    return int(event.data["placeholders"])
+
+
+def repeated_steps_of(event: Event) -> int:
+    """Returns the argument `sync_steps` of `repeats`."""
+    return int(event.data["repeats"])
 
 
 def warning_of(event: Event) -> tuple[str, str]:

@@ -13,7 +13,8 @@ from slurm_ft.core.ranges import from_ranges, to_ranges
 
 TRAIN = "train"
 CHECKPOINT = "checkpoint"
-"""The phases of a rank that is training or saving; see slurm_ft.train.runtime.progress."""
+EVAL = "eval"
+"""The phases of a rank that is training, saving or evaluating; see slurm_ft.train.runtime.progress."""
 
 AFTER_TRAINING = "finished"
 """The phase of a rank whose training loop has returned. The script may continue for hours."""
@@ -29,7 +30,7 @@ REPEATED_TRAINING = "repeat"
 """A training starts from the beginning, although an earlier attempt has run it or may have."""
 TRAINING_STARTS = (NEW_TRAINING, REPEATED_TRAINING)
 
-STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", RESTORE})
+STEPLESS_PHASES = frozenset({CHECKPOINT, EVAL, RESTORE})
 """Phases without training steps, in which a replica gets a longer hang timeout."""
 
 RankPhases = Mapping[tuple[int, int], str]

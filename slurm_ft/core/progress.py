@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.core import notes
+from slurm_ft.core import notes, results
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING
@@ -131,6 +131,8 @@ class RunProgress:
     """The message about commit votes that currently fail repeatedly, if any."""
     held_state: str = ""
     """The message about a training state that cannot be written, and so keeps the run from ending."""
+    placeholders: int = 0
+    """With how many the Lighthouse holds the quorum for an evaluation."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -175,6 +177,8 @@ class RunProgress:
                 self.awaited[event.replica] = event
             case notes.Topic.WOKEN if event.replica in self.awaited:
                 self.of(event.replica).has_woken |= notes.topic(self.awaited.pop(event.replica)) is notes.Topic.LEFT_OUT
+            case notes.Topic.QUORUM_HELD:
+                self.placeholders = notes.placeholders_of(event)
             case notes.Topic.VOTES_FAILING:
                 self.failed_votes = notes.text_of(event)
             case notes.Topic.VOTES_RECOVERED:
@@ -199,6 +203,10 @@ class RunProgress:
 
     def is_left_out(self, replica: Replica) -> bool:
         return replica.id in self.stalled_with(notes.Topic.LEFT_OUT) and replica.state is State.TRAINING
+
+    def is_left_behind(self, replica: Replica, state: RunState) -> bool:
+        """Returns whether the peers have finished while the replica is still in its training loop."""
+        return state.training_is_finished and (self.is_left_out(replica) or results.missed_steps(replica, state) > 1)
 
     def stalled_with(self, topic: notes.Topic) -> set[int]:
         """Returns the replicas whose note in `awaited` has this topic."""

@@ -56,6 +56,8 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         return "hang"
     if data.get("oom"):
         return "out of memory"
+    if data.get("signature"):  # the controller has ended the attempt
+        return str(data["signature"])
     if exception := _exception(data):
         return exception
     if data.get("signal") == "SIGKILL" and data.get("outside_training"):

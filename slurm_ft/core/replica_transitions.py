@@ -109,6 +109,9 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         committed=None,
         healed_steps=0,
         has_left=False,
+        has_saved_weights=False,
+        repeated_steps=0,
+        earlier_error=replica.script_error,
         loaded=None,
         awaits_keepers=False,
         phases={},
@@ -446,6 +449,7 @@ _ATTEMPT_EVENTS = frozenset(
         Kind.LAUNCHER,
         Kind.MEMORY_SHORT,
         Kind.MEMORY_RELEASED,
+        Kind.WEIGHTS_SAVED,
     }
 )
 _JOB_STEP_EVENTS = frozenset(

@@ -172,8 +172,9 @@ def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) 
     lack = f"{shortage}, and {missing_nodes.describe_wait(replica, state)}"
     waits = f"{replica.why}; {lack}"
     active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)
-    if active < policy.min_replicas:
-        condition = "below --min-replicas " if len(state.replicas) > 1 else ""
+    if active < state.required_replicas(policy.min_replicas):
+        minimum = "min_replica_size" if state.min_replica_size > policy.min_replicas else "--min-replicas"
+        condition = f"below {minimum} " if len(state.replicas) > 1 else ""
         return None, f"{waits}; {condition}the run pauses for up to {policy.outage_timeout:g} s"
     is_news = not replica.is_stranded and missing_nodes.is_stranded(replica, state)
     return Strand(replica.id, lack) if is_news else None, f"{waits}; the other replicas continue"

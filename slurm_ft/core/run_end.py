@@ -1,7 +1,7 @@
 """Decides when a run ends, and with which exit code. head/requeue.py decides from that code whether a job follows.
 
-All replicas of a torchft run train one model, so the training is complete when one finishes. Independent replicas must
-all finish.
+All replicas of a torchft run train one model, so the training is complete when one finishes and there is a result
+(results.py). Independent replicas must all finish.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from slurm_ft.core import blame, holders, missing_nodes, network_faults
+from slurm_ft.core import blame, holders, missing_nodes, network_faults, results
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -31,17 +31,27 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
         return persistent
     total = len(state.replicas)
     left = sum(not replica.is_given_up for replica in state.replicas)
-    if left < total and left < policy.min_replicas:
-        why = f"only {left} of {total} replicas are left and --min-replicas is {policy.min_replicas}"
+    if state.min_replica_size > total and state.uses_torchft:
+        return _describe_unreachable_minimum(state)
+    if left < total and left < state.required_replicas(policy.min_replicas):
+        why = f"only {left} of {total} replicas are left and {state.describe_minimum(policy.min_replicas)}"
         return _final_refusal(state) or (why if total > 1 else state.replicas[0].why or why)
     return ""
+
+
+def _describe_unreachable_minimum(state: RunState) -> str:
+    return (
+        f"the script's min_replica_size is {state.min_replica_size}, so a run with --replicas {len(state.replicas)} "
+        "cannot commit a step; lower it, or add replicas"
+    )
 
 
 def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: str) -> str:
     """Returns how to get back a replica that is out for the rest of the job, or '' if the run ends anyway."""
     others = [other for other in state.replicas if other.id != leaving.id and not other.is_given_up]
     left = [other for other in others if other.state is not State.PARKED]
-    continues = len(left) >= policy.min_replicas and any(other.state not in FINAL for other in left)
+    are_enough = len(left) >= state.required_replicas(policy.min_replicas)
+    continues = are_enough and any(other.state not in FINAL for other in left)
     is_up_to_program = bool(state.roles)
     if not continues or state.stop or state.training_is_finished or is_up_to_program:
         return ""
@@ -57,7 +67,8 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
 
     A replica that took part in the last sync step exits by itself, and a checkpoint that is being written is awaited. A
     replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
-    `agent_timeout`, unless it may be the only writer of a result. A first attempt without a commit gets `finish_grace`.
+    `agent_timeout`, unless it may have to write a result, and can get a quorum for the steps that it lacks. A first
+    attempt without a commit gets `finish_grace`.
     """
     if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
         return ""
@@ -68,18 +79,19 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     if holders.final_model_for(replica, state):
         limit = max(policy.outage_timeout, policy.finish_grace)
         return "" if ago < limit else f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit"
-    if _has_loaded_final_model(replica, state):
+    if results.has_loaded_final_model(replica, state):
         return ""
 
     has_committed = replica.committed is not None
-    missed = _missed_steps(replica, state)
+    missed = results.missed_steps(replica, state)
     is_near_end = has_committed and missed <= 1
     has_final_weights = has_committed and missed < 1
     # Without a final save, the script may leave its result to this replica, and need not report that as a phase.
-    has_quorum = policy.min_replicas == 1 or replica.id in state.held_writers
-    may_finish = has_quorum and holders.may_finish_alone(replica, state)
-    may_write_result = (is_near_end and not replica.phases) or may_finish
-    if has_final_weights or (may_write_result and not state.writes.final_ids):
+    may_repeat_last_step = is_near_end and (replica.id == 0 or not replica.phases) and not state.writes.final_ids
+    may_write_result = may_repeat_last_step or holders.may_finish_alone(replica, state)
+    members = sum(not state.replicas[number].has_left for number in state.running)
+    has_quorum = members >= state.required_replicas(policy.min_replicas)
+    if has_final_weights or (may_write_result and has_quorum):
         return ""
 
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
@@ -102,7 +114,7 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
 def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a run whose replicas are all in a final state."""
     done = [replica for replica in state.replicas if replica.state is State.DONE]
-    if done and (missing := _missing_result(state)):
+    if done and (missing := results.why_missing(state)):
         code = state.stop_code if state.stop else EXIT_FAILED
         return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
     if len(done) == len(state.replicas) or (done and state.uses_torchft):
@@ -122,6 +134,8 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """
     if refusal := _final_refusal(state):
         return EndRun(EXIT_PERMANENT, refusal)
+    if state.min_replica_size > len(state.replicas):
+        return EndRun(EXIT_PERMANENT, _describe_unreachable_minimum(state))
     persistent = blame.persistent_failure(now, state, policy)
     decisive = state.failures[-1].replica if persistent else _given_up_last(state)
     if lost := _nodes_to_blame(state, policy, decisive):
@@ -154,7 +168,7 @@ def _nodes_to_blame(state: RunState, policy: Policy, decisive: int | None) -> li
     """Returns the nodes that the replicas lack, if that is why the run ends. The program's own failures return none."""
     lacking = {replica.id: hosts for replica in state.replicas if (hosts := missing_nodes.lacking(replica, state))}
     # Survivors that wait for a quorum may fail in any way, which says nothing about the program.
-    leaves_too_few = len(state.replicas) - len(lacking) < policy.min_replicas
+    leaves_too_few = len(state.replicas) - len(lacking) < state.required_replicas(policy.min_replicas)
     if _check_fails_everywhere(state) or not (leaves_too_few or decisive in lacking):
         return []
     return [host for hosts in lacking.values() for host in hosts]
@@ -186,49 +200,15 @@ def _final_refusal(state: RunState) -> str:
 def _describe_finished(state: RunState, done: list[Replica]) -> str:
     if len(state.replicas) == 1:
         return "the program has finished"
-    behind = [replica for replica in done if state.uses_torchft and _missed_steps(replica, state) > 1]
+    behind = [replica for replica in done if state.uses_torchft and results.missed_steps(replica, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for replica in behind:
-        step = f"{replica.committed} of {_finished_step(state)}"
+        step = f"{replica.committed} of {results.finished_step(state)}"
         why += f"; replica {replica.id} exited at sync step {step} with different weights"
-    may_have_own_files = state.final_model or not (state.writes.final_writer or _missing_result(state))
+    for replica in done:
+        if replica.repeated_steps and replica not in behind:
+            why += f"; {holders.describe_repetition(replica.id, 'has trained', replica.repeated_steps)}"
+    may_have_own_files = (state.final_model or not state.writes.final_writer) and not results.why_missing(state)
     if state.uses_torchft and may_have_own_files and state.replicas[0].state is not State.DONE:
         why += f"; {FIRST_UNFINISHED}"
     return why
-
-
-def _missing_result(state: RunState) -> str:
-    """Returns why the result of a finished training is not on disk, or ''. Such a run must not exit with code 0."""
-    if state.writes.final_error:
-        return f"the final checkpoint is missing: {next(iter(state.writes.final_error.values()))}"
-    if not state.uses_torchft:
-        return ""
-    if state.interrupted_write:
-        writer, step = state.interrupted_write
-        another_wrote_final = any(other != writer for other in state.writes.final_writer.values())
-        if step >= _finished_step(state) - 1 and not another_wrote_final:
-            return f"replica {writer} did not finish writing the last checkpoint"
-    if state.writes.final_writer:
-        return ""
-    for replica in state.replicas:
-        if replica.id in state.late_writers and replica.state is not State.DONE and _missed_steps(replica, state) > 0:
-            return f"replica {replica.id} fell behind while it wrote a checkpoint, and has not written the result"
-    return ""
-
-
-def _finished_step(state: RunState) -> int:
-    """Returns the highest sync step that a finished replica committed. A replica that restarted just before the end may
-    finish alone at a lower one."""
-    return max((replica.committed or 0 for replica in state.replicas if replica.has_finished), default=0)
-
-
-def _has_loaded_final_model(replica: Replica, state: RunState) -> bool:
-    model = state.final_model
-    return model is not None and replica.healed_steps >= max(model.sync_steps, _finished_step(state) + 1)
-
-
-def _missed_steps(replica: Replica, state: RunState) -> int:
-    """Returns how many sync steps the replica is behind the finished replicas, or 0 if it has committed none."""
-    if replica.committed is None or _has_loaded_final_model(replica, state):
-        return 0
-    return _finished_step(state) - replica.committed

@@ -210,7 +210,7 @@ def _unanswered(save: PendingSave) -> SaveResult:
             False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
         )
     if save.ranks or save.hosts:
-        return SaveResult(False, "no rank responded before the timeout")
+        return SaveResult(False, "no rank responded before it exited or timed out")
     return SaveResult(False, save.snapshot_error or NOT_HANDLED)
 
 

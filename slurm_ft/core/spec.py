@@ -163,13 +163,14 @@ class Lighthouse:
 
     Attributes:
         heartbeat_timeout_ms: How long a replica may go without a heartbeat before it counts as dead.
-        join_timeout_ms: How long a quorum waits for a late replica. It must exceed the spread of the replicas' arrival
-            times, or the quorum never settles. This is a minimum: slurm-ft raises it with the step time.
+        join_timeout_ms: How long a quorum waits for a late replica. The default allows 20 s for the copy of a
+            checkpoint, or for the skew after a pause. This is a minimum: slurm-ft raises it with the step time. With
+            the default, a quorum also waits for an announced evaluation.
         quorum_tick_ms: How often the Lighthouse checks whether a quorum can form.
     """
 
     heartbeat_timeout_ms: int = 1000
-    join_timeout_ms: int = 5000
+    join_timeout_ms: int = 22_000
     quorum_tick_ms: int = 10
 
     def problems(self) -> list[Problem]:

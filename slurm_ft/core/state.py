@@ -14,7 +14,7 @@ from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import Event, fast_replace
 from slurm_ft.core.jit import JitStatus
 from slurm_ft.core.move_state import Moves
-from slurm_ft.core.phases import CHECKPOINT
+from slurm_ft.core.phases import CHECKPOINT, EVAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -94,6 +94,13 @@ class Failure:
     requested: bool = False
 
     @property
+    def is_of_script(self) -> bool:
+        """Whether the program has raised an exception or exited with an error, and not for lack of another rank."""
+        kind, _, code = self.category.partition(" ")
+        has_exited = kind == "exit" and code.isdigit() and int(code) < 128  # above that, a wrapper reports a signal
+        return has_exited and not self.symptom
+
+    @property
     def unfit(self) -> bool:
         """Alias of `unhealthy`."""
         return self.unhealthy
@@ -153,6 +160,14 @@ class FinalModel:
 
 
 @dataclass(frozen=True)
+class ScriptError:
+    """An error with which the program has ended an attempt that held `sync_steps` sync steps."""
+
+    what: str
+    sync_steps: int
+
+
+@dataclass(frozen=True)
 class Replica:
     """The state of one replica.
 
@@ -199,7 +214,9 @@ class Replica:
         is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
         serving_ranks: Those that have finished the training of a mesh, and still answer its calls.
         tested_failure: The number of the last failure after which its nodes were tested in pairs.
-        left_out_attempt: The last attempt that a quorum has left out while plain torchft would still have waited.
+        has_saved_weights: Whether a rank of this attempt has succeeded, and had saved weights after its last commit.
+        repeated_steps: How many of its peers' last sync steps this attempt was allowed to train again.
+        earlier_error: The error of the earlier attempt that had trained furthest before its program failed.
     """
 
     id: int
@@ -249,7 +266,9 @@ class Replica:
     has_left: bool = False
     serving_ranks: frozenset[int] = frozenset()
     tested_failure: int = 0
-    left_out_attempt: int | None = None
+    has_saved_weights: bool = False
+    repeated_steps: int = 0
+    earlier_error: ScriptError | None = None
 
     @property
     def ranks(self) -> int:
@@ -266,8 +285,17 @@ class Replica:
         return self.sync_steps or self.healed_steps
 
     @property
-    def was_left_out_early(self) -> bool:
-        return self.left_out_attempt == self.attempt
+    def script_error(self) -> ScriptError | None:
+        """Like `earlier_error`, but including this attempt."""
+        failure = self.failure
+        if failure is None or failure.attempt != self.attempt or not failure.is_of_script:
+            return self.earlier_error
+        error = ScriptError(failure.what, max(self.sync_steps, self.healed_steps))
+        return max(error, self.earlier_error or error, key=lambda each: each.sync_steps)
+
+    @property
+    def is_evaluating(self) -> bool:
+        return EVAL in self.phases.values()
 
     @property
     def writing(self) -> bool:
@@ -452,6 +480,8 @@ class RunState:
             checkpoint, these replicas finish the training themselves, because the result may be left to replica 0.
         saved_state: The last checkpoint that a torchft replica has completed in this job.
         final_model: What a late replica 0 can load in place of the last sync steps.
+        min_replica_size: The fewest replicas with which the script's Manager commits.
+        returns_results: A replica has returned from the training of a mesh, whose client gets its result.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -498,6 +528,18 @@ class RunState:
     roles: tuple[str, ...] = ()
     tests_pairs: bool = False
     is_requeued: bool = False
+    min_replica_size: int = 1
+    returns_results: bool = False
+
+    def required_replicas(self, min_replicas: int) -> int:
+        """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""
+        return max(min_replicas, self.min_replica_size)
+
+    def describe_minimum(self, min_replicas: int) -> str:
+        """Says where `required_replicas` comes from."""
+        if self.min_replica_size > min_replicas:
+            return f"the script's min_replica_size is {self.min_replica_size}"
+        return f"--min-replicas is {min_replicas}"
 
     @property
     def is_one_training(self) -> bool:

@@ -35,7 +35,7 @@ class TimeoutSetting(NamedTuple):
         zero: What 0 means, if it is allowed.
         needs: What a run must have for it to apply.
         source: For a timeout in `core.timeouts.hierarchy`, what else sets it, if that is not `field`.
-        if_too_short: What happens if it is not longer than the one before it in that hierarchy.
+        if_too_short: What happens if it is not longer than the one that must expire before it.
         json_name: Its `name` in `explain --json`, if that differs.
     """
 
@@ -61,7 +61,7 @@ SETTINGS = {
     "join": TimeoutSetting(
         "lighthouse.join_timeout_ms",
         "how long a quorum waits for a late replica",
-        "grows to about 3 sync intervals",
+        "grows to about 3 sync intervals; the default also waits for an announced evaluation",
         needs=RunFeature.TORCHFT,
         if_too_short="a quorum cannot tell a late replica from a dead one",
     ),
@@ -70,7 +70,6 @@ SETTINGS = {
         "time for a rank to connect to a torchft server",
         zero=AUTOMATIC,
         needs=RunFeature.TORCHFT,
-        if_too_short="a connection times out while the peer is still joining",
     ),
     "collective": TimeoutSetting(
         "collective_timeout",
@@ -187,7 +186,6 @@ SETTINGS = {
         "time without a controller before an agent ends its ranks and the job",
         "by default at least `outage`; 2 minutes in a local run, 30 on Kubernetes",
         needs=RunFeature.NETWORK,
-        if_too_short="ranks are stopped while they may still get a quorum",
         json_name="step",
     ),
     "on-event": TimeoutSetting(

@@ -3,8 +3,8 @@
 - torchft's `timeout` limits the commit vote. A voting rank may have to wait until another rank's collective times out,
   so this must exceed the process group's timeout. torchft's defaults are equal (60 s).
 - torchft's `quorum_timeout` makes the waiting rank fail. That rank may be waiting for a hung peer, for a required peer
-  that is restarting, or for the next LocalSGD or DiLoCo sync step. It must therefore exceed the hang timeout, which
-  restarts the replica that is at fault.
+  that is restarting, for an evaluation, or for the next LocalSGD or DiLoCo sync step. It must therefore exceed the hang
+  timeouts, which restart the replica that is at fault.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from slurm_ft.core.timeout_settings import SETTINGS
 
 HANG_AFTER = 300.0
 """Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""
+GRACE_FACTOR = 10.0
+"""Multiplies `hang_after` in an evaluation or a checkpoint, if no peer moves, or if the step time is unknown."""
 MIN_STARTUP_TIMEOUT = 120.0
 """The minimum time in seconds that a program gets for imports and for loading its data and model."""
 GPU_RELEASE_TIMEOUT = 30.0
@@ -28,7 +30,10 @@ PERMANENT = 1e9
 """The seconds of an injected fault that lasts until the job ends. JSON has no infinity."""
 
 MAX_JOIN_FRACTION = 0.8
-"""Limits the join timeout to this fraction of `quorum_timeout`, so that ranks waiting for a late peer do not fail."""
+"""A quorum waits for a late replica for at most this fraction of `quorum_timeout`, so that its peers do not fail."""
+ORDER = ("connect", "collective", "manager", "hang", "quorum")
+"""Each of these timeouts must be shorter than the next."""
+LIGHTHOUSE_ORDER = ("heartbeat", "join")
 
 QUORUM_RETRIES = 600
 """How often torchft's Manager retries while the Lighthouse is down. It sleeps quorum_timeout / (retries + 1) between
@@ -82,8 +87,13 @@ def torchft_defaults(policy: Policy) -> dict[str, float]:
         "connect_timeout": policy.connect_timeout or _clamp(2, hang / 30, 10),
         "process_group": group,
         "timeout": policy.manager_timeout or group + max(2, group // 2),
-        "quorum_timeout": policy.quorum_timeout or round(_quorum_timeout(policy) + _longest_pause(policy)),
+        "quorum_timeout": policy.quorum_timeout or round(_evaluation_wait(policy) + _longest_pause(policy)),
     }
+
+
+def max_join_timeout(policy: Policy) -> float:
+    """Returns the seconds up to which the join timeout grows with the step time."""
+    return MAX_JOIN_FRACTION * (policy.quorum_timeout or _recovery_wait(policy) + _longest_pause(policy))
 
 
 def rank_timeouts(policy: Policy) -> dict[str, float]:
@@ -97,9 +107,16 @@ def rank_timeouts(policy: Policy) -> dict[str, float]:
     }
 
 
-def _quorum_timeout(policy: Policy) -> float:
+def _recovery_wait(policy: Policy) -> float:
+    """Returns how long a rank may have to wait until a hung peer has restarted."""
     hang = policy.hang_after or HANG_AFTER
     return max(2 * hang, hang + policy.launch_timeout)
+
+
+def _evaluation_wait(policy: Policy) -> float:
+    """Returns the quorum timeout with which a rank outlasts the same hang in an evaluation."""
+    hang = policy.hang_after or HANG_AFTER
+    return (GRACE_FACTOR * hang + policy.launch_timeout) / MAX_JOIN_FRACTION
 
 
 def _longest_pause(policy: Policy) -> float:
@@ -110,7 +127,7 @@ def _longest_pause(policy: Policy) -> float:
 
 def quorum_retries(policy: Policy) -> int:
     """Returns the number of quorum retries, scaled with the timeout to keep the retry interval constant."""
-    return round(QUORUM_RETRIES * torchft_defaults(policy)["quorum_timeout"] / _quorum_timeout(policy))
+    return round(QUORUM_RETRIES * torchft_defaults(policy)["quorum_timeout"] / _recovery_wait(policy))
 
 
 def _clamp(low: int, value: float, high: int) -> int:
@@ -118,7 +135,7 @@ def _clamp(low: int, value: float, high: int) -> int:
 
 
 def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: bool = True) -> list[Timeout]:
-    """Returns the timeouts in the order in which they should expire.
+    """Returns the timeouts that concern torchft.
 
     `own` has the values that the program set itself, in seconds, with the keys of `torchft_defaults`. Outside a job,
     `orphan_timeout` is omitted: agents exit sooner there, because Slurm will not clean up after them.
@@ -141,8 +158,9 @@ def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: 
 
 
 def order_warnings(timeouts: list[Timeout]) -> list[str]:
-    """Returns a warning for each pair of adjacent timeouts that is in the wrong order."""
-    pairs = itertools.pairwise(timeouts)
+    """Returns a warning for each pair of timeouts that is in the wrong order."""
+    chains = ([timeout for timeout in timeouts if timeout.name in order] for order in (LIGHTHOUSE_ORDER, ORDER))
+    pairs = (pair for chain in chains for pair in itertools.pairwise(chain))
     return [
         f"{low.name} ({low.setting}) is {low.seconds:g} s and {high.name} ({high.setting}) {high.seconds:g} s: "
         f"the first must be shorter, or {SETTINGS[high.name].if_too_short}"

@@ -263,8 +263,10 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
             return failure_history.memory_released(state, replica, event)
         case Kind.NETWORK_TESTED:
             return network_faults.tested(state, replica, event)
-        case Kind.NOTE if notes.leaves_out_early(event):
-            return state.with_replica(replace(replica, left_out_attempt=replica.attempt))
+        case Kind.NOTE if notes.topic(event) is notes.Topic.REPEATS:
+            return state.with_replica(replace(replica, repeated_steps=notes.repeated_steps_of(event)))
+        case Kind.WEIGHTS_SAVED:
+            return state.with_replica(replace(replica, has_saved_weights=True))
         case Kind.MEMBER | Kind.MEMBER_LEFT:
             return _membership(state, replica, event)
         case Kind.RANKS_STARTED if "meet" in data:
@@ -311,6 +313,8 @@ def _track_completion(state: RunState, replica: Replica, event: Event) -> RunSta
     is_preempted = state.stop_reason is Reason.PREEMPTED  # Slurm's own SIGTERM may have reached the rank
     if event.kind is Kind.RANK_DONE and (was_asked_to_stop or is_preempted):
         return replace(state, left=state.left | {replica.id})
+    if replica.serving_ranks:
+        state = replace(state, returns_results=True)
     if state.first_done is None and replica.state in (State.FINISHED, State.DONE):
         writers = frozenset(other.id for other in state.replicas if other.writing)
         return replace(state, first_done=event.t, late_writers=writers)
@@ -321,6 +325,8 @@ def _membership(state: RunState, replica: Replica, event: Event) -> RunState:
     has_left = event.kind is Kind.MEMBER_LEFT
     if has_left != replica.has_left and event.data.get("attempt") == replica.attempt:
         state = state.with_replica(replace(replica, has_left=has_left))
+    if size := get_int(event.data, "min_replica_size"):
+        state = replace(state, min_replica_size=size)
     if not has_left and replica.state is State.RUNNING:
         state = replace(state, longest_startup=max(state.longest_startup, occurred_at(event) - replica.since))
     return state

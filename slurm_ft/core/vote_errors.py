@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 
 ABORTED = "process_group_abort"
@@ -21,6 +22,8 @@ COMMUNICATION = re.compile(
     re.IGNORECASE,
 )
 """The errors of a collective or a state transfer, as opposed to a decision not to commit."""
+DONOR_REFUSAL = re.compile(r"^(PeerRefused|HTTPError)")
+"""The errors of a receiver whose donor has no state for it, with slurm-ft's transport and with torchft's."""
 LOCAL = re.compile(
     r"port error|catastrophic|device fatal|network is down|no (such )?device|ibv_\w+ failed|ncclSystemError",
     re.IGNORECASE,
@@ -30,6 +33,27 @@ NETWORK_SETTINGS = (
     "check NCCL_IB_HCA, NCCL_IB_GID_INDEX and NCCL_SOCKET_IFNAME (NCCL_DEBUG=INFO shows their effect), "
     "GLOO_SOCKET_IFNAME for gloo, and --state-interface for state transfers"
 )
+
+
+STALLED = "timed out: a collective between replicas made no progress for {:.0f} s"
+"""The error with which a rank gives a collective up."""
+
+
+class StepRejected(RuntimeError):
+    """slurm-ft votes against a sync step in which nothing has failed."""
+
+
+def is_own(error: str) -> bool:
+    """Returns whether an error has arisen in the rank itself: in the script, in torch or on its GPU."""
+    is_rejection = error.startswith(StepRejected.__name__)
+    is_between_replicas = any(pattern.search(error) for pattern in (ABORT_NOTICE, COMMUNICATION, DONOR_REFUSAL))
+    return bool(error) and not is_rejection and not is_between_replicas
+
+
+def stalled_seconds(error: str) -> float:
+    """Returns how long a rank has waited before its collective timed out, or infinity if the error does not say."""
+    found = re.search(STALLED.replace("{:.0f}", r"(\d+)"), error)
+    return float(found[1]) if found else math.inf
 
 
 def is_local(error: str) -> bool:
@@ -44,7 +68,7 @@ def specificity(error: str) -> int:
     if is_local(error):
         return 5
     score = 1
-    if TIMEOUT.search(error) or REFUSED.search(error):
+    if TIMEOUT.search(error) or REFUSED.search(error) or is_own(error):
         score += 1
     if TRANSFER.search(error):
         score += 2
@@ -54,7 +78,7 @@ def specificity(error: str) -> int:
 def remedy(error: str) -> str:
     """Returns advice for votes that fail with this error text, which comes from torch, torchft or the transport."""
     if not error:
-        return "check that the program's min_replica_size is not above --min-replicas"
+        return "check that the program's min_replica_size is not above the number of replicas that train"
     if "non-finite" in error:
         return "`slurm-ft report` names the nodes; if it names all, check the data and the learning rate"
     if "has a newer state" in error:

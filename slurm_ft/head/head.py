@@ -304,7 +304,7 @@ def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result
 
 def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, last_port: int) -> list[str]:
     options = spec.policy.lighthouse
-    max_timeout_ms = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
+    max_timeout_ms = round(1000 * timeouts.max_join_timeout(spec.policy))
     address = f"[{location.address}]" if ":" in location.address else location.address
     return [
         *own_python(),

@@ -35,7 +35,7 @@ from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.views import Preemption
-from slurm_ft.train.world.results import describe_files
+from slurm_ft.train.world.results import are_unchanged, describe_files
 from slurm_ft.util import log_level, secrets
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
@@ -192,7 +192,7 @@ def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, e
         ending = summarize_last_session(event_log.read(paths.events) if continued else (), EXIT_TRY_AGAIN)
         has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself
         follows_failure = has_lost_head or ending.reason is Reason.NODES_LOST
-        begin_submission(paths, job_id, continued, spec, files, follows_failure)
+        begin_submission(paths, job_id, continued, spec, files, follows_failure, lambda: are_unchanged(paths.pinned))
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:

@@ -271,7 +271,7 @@ class EventFormatter:
             return is_known_hang
         if topic is notes.Topic.STALL_ENDED:
             return bool(self._state.replicas) and event.replica not in self._stalls
-        return topic is notes.Topic.ROUTINE
+        return topic in (notes.Topic.ROUTINE, notes.Topic.QUORUM_HELD)
 
     def _is_new_heal(self, event: Event) -> bool:
         """Returns whether this is the first of a replica's ranks to report this attempt, source and step."""

@@ -192,7 +192,7 @@ def describe_save(data: Data, names_writer: bool = True) -> str:
     if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
         return "the program does not write checkpoints on request"
     if not data.get("complete"):
-        return f"no complete checkpoint was saved: {data.get('why', NO_REASON)}"
+        return f"the program wrote no checkpoint of its own: {data.get('why', NO_REASON)}"
     where = f" to {data['path']}" if data.get("path") else ""
     writer = f", {data.get('why', '')}" if names_writer else ""
     return f"training step {data.get('step', '?')} saved{where}{writer}"

@@ -53,7 +53,7 @@ def applies(name: str, used: set[RunFeature]) -> bool:
 
 
 def ordered_timeouts(policy: Policy, ledger: Ledger) -> list[timeouts.Timeout]:
-    """Returns the timeouts that must expire in order if the program uses torchft.
+    """Returns the timeouts that apply if the program uses torchft.
 
     Values that the program reported override the defaults. All replicas run the same program, so any replica's will do.
     """
@@ -72,14 +72,15 @@ def lines(policy: Policy, ledger: Ledger, used: set[RunFeature]) -> list[str]:
     ):
         output.append(_line(name, f"{budget.restarts} in {budget.seconds:g} s: {meaning}"))
     ordered = ordered_timeouts(policy, ledger) if RunFeature.TORCHFT in used else []
-    shown_in_order = {timeout.name for timeout in ordered}
+    shown = {timeout.name for timeout in ordered}
     output.append("timeouts:" if ledger.state.roles else "timeouts, set by --timeout NAME=DURATION:")
     for field, name in TIMES.items():
-        if applies(name, used) and name not in shown_in_order:
+        if applies(name, used) and name not in shown:
             output.append(_timeout_line(name, getattr(policy, field)))
+    output += [_timeout_line(*timeout) for timeout in ordered if timeout.name not in timeouts.ORDER]
     if ordered:
         output.append("timeouts that must each be shorter than the next:")
-        output += [_timeout_line(timeout.name, timeout.seconds) for timeout in ordered]
+        output += [_timeout_line(*timeout) for timeout in ordered if timeout.name in timeouts.ORDER]
     return output
 
 

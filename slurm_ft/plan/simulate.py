@@ -353,7 +353,8 @@ class Simulation:
             return recovery.peers
         if cause is SimulatedCause.HANG:  # its heartbeats continue, so its peers wait once (see join_timeout.py)
             group = torchft_defaults(self._policy)["process_group"]
-            waits = group + max(5.0, 3 * setting.step) if each_step else min(60.0, max(5.0, 10 * setting.interval))
+            join = self._policy.lighthouse.join_timeout_ms / 1000
+            waits = group + max(join, 3 * setting.step) if each_step else min(60.0, max(join, 10 * setting.interval))
             return waits + recovery.connect
         missed = self._policy.lighthouse.heartbeat_timeout_ms / 1000  # then the quorum stops waiting
         if cause is SimulatedCause.PROCESS:

@@ -6,8 +6,8 @@ import hashlib
 import os
 import shutil
 import time
-from collections.abc import Collection
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Collection
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.run_folder.paths import RunPaths
@@ -30,6 +30,7 @@ class Submission:
         force_resume: True with `--force-resume`.
         success: The last earlier submission that has ended with exit code 0, if any.
         turn: Counts the run's jobs, except those that only take over after a failure.
+        same_as: The IDs of the earlier submissions that are known to have had the same command and files.
     """
 
     id: str = ""
@@ -39,6 +40,7 @@ class Submission:
     force_resume: bool = False
     success: Success | None = None
     turn: int = 0
+    same_as: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -61,11 +63,12 @@ def begin_submission(
     spec: RunSpec | None = None,
     succeeded_with: dict[str, Any] | None = None,
     follows_failure: bool = False,
+    has_same_files: Callable[[], bool] = lambda: False,
 ) -> None:
     """Records the job that starts. It keeps the submission's ID if the previous job is one of `continued_jobs`.
 
     `succeeded_with` has the previous job's files, if that has ended with exit code 0. `follows_failure` says that it
-    has lost its nodes or its head.
+    has lost its nodes or its head. `has_same_files()` says whether the files that it has pinned are unchanged.
     """
     previous = read_submission(paths)
     paths.paused.unlink(missing_ok=True)
@@ -80,13 +83,20 @@ def begin_submission(
             success = Success(previous.command, files, since=[], id=previous.id)
         if success is not None:
             current = replace(current, success=replace(success, since=[*success.since, current.id]))
+        is_same_command = spec is not None and spec.replica.pin_files and previous.command == _digest_command(spec)
+        if is_same_command and previous.pins_files and has_same_files():
+            current = replace(current, same_as=[*previous.same_as, previous.id])
         _unpin_files(paths)
         paths.snapshots_off.unlink(missing_ok=True)  # unlike a requeued job, this one may have more memory
     if spec is not None:
-        given = repr((list(spec.replica.command), sorted(spec.replica.environment.items())))
-        command = hashlib.sha256(given.encode()).hexdigest()[:16]
+        command = _digest_command(spec)
         current = replace(current, command=command, pins_files=spec.replica.pin_files, force_resume=spec.force_resume)
     write_json(paths.submission, asdict(current), 0o600, sync=True)
+
+
+def _digest_command(spec: RunSpec) -> str:
+    given = repr((list(spec.replica.command), sorted(spec.replica.environment.items())))
+    return hashlib.sha256(given.encode()).hexdigest()[:16]
 
 
 def _record_prologue(paths: RunPaths) -> None:

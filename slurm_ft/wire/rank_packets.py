@@ -199,6 +199,7 @@ class Member(_Packet):
 
     id: str
     timeouts: dict[str, float]
+    min_replica_size: NotRequired[int]
 
 
 class _TorchftRecord(_Packet):
@@ -368,6 +369,7 @@ FORWARDED: dict[str, type[_Packet]] = {
     "transfer": Transfer,
     "unfinished": Unfinished,
     "warning": PatchWarning,
+    "weights_saved": _Packet,
 }
 """The packets that an agent passes on to the controller, as reports with the same type and fields. Many become events,
 which are a stored format: never rename their fields."""
@@ -434,6 +436,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["member"], **fields: Unpack[Member]) -> None: ...
     @overload  # the rank has shut down or dropped all its Managers
     def __call__(self, kind: Literal["member_left"]) -> None: ...
+    @overload  # the program has succeeded, and had saved weights after its last commit
+    def __call__(self, kind: Literal["weights_saved"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["quorum"], **fields: Unpack[Quorum]) -> None: ...
     @overload

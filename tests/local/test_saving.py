@@ -104,7 +104,7 @@ def test_checkpoint_timeout_does_not_block_a_stop(run: Run) -> None:
     run.until(Kind.PROGRESSED, 0)
     assert run.call("stop", str(run.paths.root)).returncode == 0
     assert run.ended()[0] == 143
-    assert run.events(Kind.SAVE_ENDED)[0].data["why"] == "no rank responded before the timeout"
+    assert run.events(Kind.SAVE_ENDED)[0].data["why"] == "no rank responded before it exited or timed out"
     assert not run.paths.saved.exists()
 
 

@@ -32,6 +32,7 @@ LONG_SCENARIOS = (
     "front=keep,fsdp,save_steps=0,scope=job,fault=stops,every_step",
     "front=keep,fsdp,scope=rank,rank=1,fault=sick,every_step",
     "front=trainer,scope=job,fault=grow",
+    "front=keep,save_steps=0,several=loop,scope=job,fault=stop,search,differ=lr",
     "front=keep,save_steps=0,rerun=edited",
     "front=keep,save_steps=0,rerun=longer",
     "front=trainer,several=loop,rerun=unchanged",
@@ -204,11 +205,6 @@ class Scenario:
             "a resubmission reads the edited config": self.edited_config and (is_stop or self.rerun != "no"),
             "stops, shrink and grow need a fault in the first 12 steps": holds_again and not has_steps_left,
             "a stopped trial never resumes": holds_again and self.search,
-            # docs/restarts.md#which-training-it-is names this limit.
-            "the next trial would look like an edit of the stopped one": is_stop
-            and self.search
-            and self.shares_name
-            and self.training == 0,
             "shrink and grow need two ranks and one training": self.other_ranks
             and (self.ranks == 1 or self.several != "no"),
             "the loop's own shards fit only two ranks": self.other_ranks

@@ -19,6 +19,7 @@ from tests.virtual.kernel import sleep
 
 TIMEOUT = "RuntimeError: Timed out waiting 20000ms for recv operation to complete"
 NO_CONNECTION = "RuntimeError: Gloo connectFullMesh failed with [gloo/transport/tcp/pair.cc:152] timed out connecting"
+REFUSED = "RuntimeError: Gloo connectFullMesh failed with [gloo/transport/tcp/pair.cc:152] No route to host"
 DOWNLOAD = "urllib.error.URLError: <urlopen error [Errno 113] No route to host>"
 HANG = ""
 OUTAGE = 30.0
@@ -75,17 +76,18 @@ def last_message(cluster):
 
 
 def wait_until_test_runs(cluster):
-    cluster.until(lambda: cluster.events(Kind.AGENT_CLEARED, attempt=2), PATIENCE)
+    cluster.until(lambda: cluster.events(Kind.AGENT_CLEARED, attempt=1), PATIENCE)
     cluster.wait(3.0)
     assert not cluster.events(Kind.NETWORK_TESTED)
 
 
 @pytest.mark.parametrize(
-    ("hosts", "bad", "error"), [(3, "node0", TIMEOUT), (2, "node1", NO_CONNECTION), (3, "node2", HANG)]
+    ("hosts", "bad", "error", "failures"),
+    [(3, "node0", TIMEOUT, 1), (2, "node1", NO_CONNECTION, 1), (3, "node2", HANG, 1), (3, "node1", REFUSED, 2)],
 )
-def test_spare_replaces_the_node_after_two_failures(hosts, bad, error):
+def test_spare_replaces_the_node_after_one_slow_failure_or_two_quick_ones(hosts, bad, error, failures):
     with broken(bad, error, hosts=hosts, spares=1) as cluster:
-        cluster.trains(0, attempt=3, within=PATIENCE)
+        cluster.trains(0, attempt=failures + 1, within=PATIENCE)
         assert [event.data["bad"] for event in cluster.events(Kind.HOST_REPLACED)] == [bad]
         assert cluster.finish() == 0
 
@@ -95,6 +97,7 @@ def test_next_job_avoids_the_node_if_no_spare_works(dead, spares):
     with broken(dead, spares=spares) as cluster:
         assert cluster.ended(PATIENCE) == 75
         assert last_message(cluster) in [f"{host} failed, and no spare node is left" for host in dead.split()]
+        assert not cluster.events(Kind.PARKED)
         assert sorted(exclusion._unwanted(exclusion._last_state(cluster.paths))) == dead.split()
 
 
@@ -102,12 +105,12 @@ def test_other_replicas_train_on_and_only_a_repaired_node_gets_ranks():
     with broken("node4", replicas=2) as cluster:
         cluster.until(lambda: len(cluster.events(Kind.PARKED)) == 2, PATIENCE)
         cluster.network.dead_links.clear()
-        cluster.trains(1, attempt=3, within=PATIENCE)
-        assert (blamed(cluster), cluster.attempts()) == ({"node4"}, [1, 3])
+        cluster.trains(1, attempt=2, within=PATIENCE)
+        assert (blamed(cluster), cluster.attempts()) == ({"node4"}, [1, 2])
         assert cluster.finish() == 0
         state = exclusion._last_state(cluster.paths)
         assert not state.bad_hosts
-        assert len(state.replicas[1].restarts) == 2
+        assert len(state.replicas[1].restarts) == 1
 
 
 @pytest.mark.parametrize("error", [TIMEOUT, NO_CONNECTION, HANG])
@@ -116,8 +119,8 @@ def test_unclear_fault_is_waited_for_and_then_requeued(error):
         began = cluster.now
         assert cluster.ended(PATIENCE) == 75
         assert cluster.now - began > OUTAGE
-        second_failure = cluster.events(Kind.RANK_FAILED, attempt=2)[0]
-        assert cluster.events(Kind.NETWORK_TESTED)[-2].t - second_failure.t < OUTAGE
+        first_failure = cluster.events(Kind.RANK_FAILED, attempt=1)[0]
+        assert cluster.events(Kind.NETWORK_TESTED)[-2:][0].t - first_failure.t < OUTAGE
         assert not blamed(cluster)
         assert "among node0, node1" in last_message(cluster)
 
@@ -173,7 +176,7 @@ def test_nobody_is_blamed_if_slurm_fails_during_the_test():
     with broken("node2") as cluster:
         wait_until_test_runs(cluster)
         cluster.stop_slurmctld()
-        cluster.until(lambda: cluster.attempts() == [3], PATIENCE)
+        cluster.until(lambda: cluster.attempts() == [2], PATIENCE)
         assert not blamed(cluster)
 
 
@@ -181,7 +184,7 @@ def test_new_controller_repeats_an_interrupted_test():
     with broken("node1", spares=1) as cluster:
         wait_until_test_runs(cluster)
         cluster.signal(signal.SIGKILL, "controller")
-        cluster.trains(0, attempt=3, within=PATIENCE)
+        cluster.trains(0, attempt=2, within=PATIENCE)
         assert blamed(cluster) == {"node1"}
 
 

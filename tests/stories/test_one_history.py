@@ -152,7 +152,7 @@ def test_the_writer_may_die_while_it_reports_the_final_model(skips):
 
 
 def test_a_late_replica_does_not_train_on_after_the_others_have_finished_during_a_stop():
-    script = Script(steps=STEPS, delays=(Delay(2, STEPS - 3, 10.0, "eval"),))
+    script = Script(steps=STEPS, delays=(Delay(2, STEPS - 3, 10.0),))
     training = play(1, Plan(script, [Strike("stop", "is delayed")]))
     assert training.disk[training.final_path].step == STEPS
     assert not training.judge.exempted

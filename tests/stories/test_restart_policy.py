@@ -168,19 +168,19 @@ def test_below_min_replicas_the_run_pauses_and_saves_before_it_ends(end):
 
 
 def test_survivors_wait_for_a_quorum_longer_than_a_pause_lasts():
-    assert torchft_defaults(Policy(min_replicas=2, outage_timeout=3600.0))["quorum_timeout"] == 4200
+    assert torchft_defaults(Policy(min_replicas=2, outage_timeout=7200.0))["quorum_timeout"] == 3900 + 7200
 
 
 def test_a_writer_that_fell_behind_finishes_its_checkpoint_and_the_run_does_not_exit_0():
     world = training(2)
-    world.commit(0, 9)
-    world.phase(0, "checkpoint")
-    world.commit(1, 12)
-    world.done(1)
-    world.exit(1)
+    world.commit(1, 9)
+    world.phase(1, "checkpoint")
+    world.commit(0, 12)
+    world.done(0)
+    world.exit(0)
     world.wait(120.0)
     assert not world.asked
-    world.phase(0, "train")
+    world.phase(1, "train")
     world.settle()
     assert world.code == 1
 

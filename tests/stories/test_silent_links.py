@@ -13,7 +13,7 @@ from tests.virtual.replicas.training import Script
 
 def run(host, *later, kind="link-silent", seconds=FOR_GOOD, **options):
     strike = Strike(kind, "has the quorum of step 5", host=host, seconds=seconds)
-    script = Script(default_timeouts=True, min_replicas=2, step_seconds=1.5, **options)
+    script = Script(default_timeouts=True, min_replicas=2, step_seconds=1.5, peers_write=True, **options)
     training = play(1, Plan(script, [strike, *later]))
     assert training.code == 0
     return training

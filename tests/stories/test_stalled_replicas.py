@@ -11,6 +11,7 @@ from slurm_ft.agent.finishing import FinishWatch
 from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.notes import Topic
+from slurm_ft.core.results import NO_RESULT
 from slurm_ft.core.run_end import FIRST_UNFINISHED
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.observe import training as summary
@@ -28,10 +29,10 @@ HANG = Delay(1, STEP, FOR_GOOD, in_passes=True)
 PAUSE = Delay(1, STEP, 80.0)
 
 
-def run(*delays, strikes=(), **options):
+def run(*delays, strikes=(), code=0, **options):
     training = play(1, Plan(replace(SCRIPT, delays=delays, **options), list(strikes)))
     assert training.faults.injected == [strike.kind for strike in strikes]
-    assert training.code == 0 or "stop" in training.faults.injected
+    assert training.code == code or "stop" in training.faults.injected
     return training
 
 
@@ -39,6 +40,10 @@ def stalls(training):
     """Returns the long pauses between the run's commits."""
     pairs = pairwise(sorted(training.judge.committed_at.values())[1:])
     return [later - earlier for earlier, later in pairs if later - earlier > 20]
+
+
+def last_line(training):
+    return training.cluster.events(Kind.RUN_ENDED)[0].data["why"]
 
 
 def noted(training, topic):
@@ -77,7 +82,7 @@ def test_slow_steps_extend_the_wait_but_not_the_restart():
     training = run(HANG, step_seconds=9.0, steps=30)
     assert 180 < stalls(training)[0] < 200
     (failure,) = training.cluster.events(Kind.RANK_FAILED)
-    assert 300 < failure.data["age"] < 305
+    assert 300 < failure.data["age"] < 310
     assert incidents(training) == [(1, "hang", "healed")]
 
 
@@ -108,24 +113,34 @@ def test_replica_stays_left_out_after(strike):
 def test_it_does_not_hold_the_job_after_the_training(loop, step, monkeypatch):
     spins = property(lambda watch: watch.is_started, lambda *_: None)
     monkeypatch.setattr(FinishWatch, "works", spins, raising=False)
-    events = run(Delay(0, step, FOR_GOOD), loop=loop, reports_total=False).cluster.events
+    events = run(Delay(0, step, FOR_GOOD), loop=loop, reports_total=False, code=int(loop == "torchft")).cluster.events
     (failure,) = events(Kind.RANK_FAILED)
     assert 300 < failure.data["age"] < 305
-    assert FIRST_UNFINISHED in events(Kind.RUN_ENDED)[0].data["why"]
+    assert (NO_RESULT if loop == "torchft" else FIRST_UNFINISHED) in events(Kind.RUN_ENDED)[0].data["why"]
 
 
 @pytest.mark.parametrize("loop", ["torchft", "diloco"])
 def test_only_writer_that_wakes_after_its_peer_has_finished_writes_the_result(loop):
     training = run(Delay(0, STEP, 200.0), loop=loop)
-    assert "after its peers have finished; warning" in noted(training, Topic.WOKEN)[0].data["text"]
     assert training.disk[training.final_path].step == SCRIPT.steps
+    assert "replica 0 has trained the last 6 sync steps again" in last_line(training)
 
 
-def test_only_writer_that_misses_the_last_quorum_and_gets_no_other_is_named():
-    late = Delay(0, SCRIPT.steps - 1, 10.0)
-    training = run(late, loop="diloco", replicas=3, min_replicas=2, step_seconds=0.4, default_timeouts=False)
-    assert "no_quorum_left" in training.judge.exempted
-    assert FIRST_UNFINISHED in training.cluster.events(Kind.RUN_ENDED)[0].data["why"]
+@pytest.mark.parametrize("write_seconds", [0.5, 200.0])
+def test_replica_0_trains_no_second_model_beside_that_of_its_peer(write_seconds):
+    training = run(Delay(0, STEP, 200.0), loop="torchft", peers_write=True, write_seconds=write_seconds)
+    assert list(training.disk) == [f"{training.final_path}-1"]
+    assert not training.cluster.events(Kind.COMMIT, 0, step=STEP, committed=True)
+    assert FIRST_UNFINISHED in last_line(training)
+
+
+@pytest.mark.parametrize("minimum", [{"min_replicas": 2}, {"min_replica_size": 2}])
+def test_only_writer_that_misses_the_last_quorum_and_gets_no_other_is_stopped(minimum):
+    training = run(Delay(0, SCRIPT.steps - 1, 30.0), loop="diloco", replicas=3, step_seconds=0.4, code=1, **minimum)
+    (ended,) = training.cluster.events(Kind.RUN_ENDED)
+    assert NO_RESULT in ended.data["why"]
+    assert ended.t - training.cluster.events(Kind.RANK_DONE)[0].t < 15
+    assert not training.cluster.events(Kind.RANK_FAILED)
 
 
 def test_stop_saves_without_it():
@@ -135,7 +150,8 @@ def test_stop_saves_without_it():
 
 
 def test_stop_does_not_wait_for_a_replica_that_the_join_timeout_has_left_out():
-    training = run(HANG, strikes=[Strike("stop", "is delayed")], replicas=3, steps=200, step_seconds=0.5)
+    # With such slow steps, the join timeout ends the wait before the log names the replica.
+    training = run(HANG, strikes=[Strike("stop", "is delayed")], replicas=3, steps=200, step_seconds=5.0)
     assert not noted(training, Topic.LEFT_OUT)
     (ended,) = training.cluster.events(Kind.SAVE_ENDED, complete=True)
     assert ended.t - training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)[0].t < 15

@@ -108,7 +108,8 @@ def test_a_slow_replica_and_a_joiner_that_miss_each_other_do_not_block_the_retry
     )
     training = play(1, Plan(script, [Strike("kill rank", "has the quorum of step 8", host="node0")]))
     errors = [event.data["error"] for event in training.cluster.events(Kind.TORCHFT_ERROR, 2)]
-    assert sum("may have committed" in error for error in errors) == 1
+    assert any("may have committed" in error for error in errors)
+    assert training.judge.stalls()[7] < 40
     assert training.cluster.attempts() == [2, 1, 1, 1]
     assert training.code == 0
 

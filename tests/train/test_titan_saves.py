@@ -142,13 +142,14 @@ def test_a_peer_writes_the_final_model_if_a_mount_returns_errors(run: Run) -> No
     assert not list(run.paths.root.rglob(".draft*"))
 
 
-def test_a_failed_export_repeats_no_training(run: Run) -> None:
-    run.environment.update(MOUNT_FAULT="error in the first attempt", MOUNT_SUFFIXES=".distcp")
+@pytest.mark.parametrize("fault", ["error", "kill"])
+def test_a_failed_export_repeats_no_training(run: Run, fault: str) -> None:
+    run.environment.update(MOUNT_FAULT=f"{fault} in the first attempt", MOUNT_SUFFIXES=".distcp")
     command = ("titan", "--config=bad_mount_titan:config", "--steps=6", "--sync-steps=3")
     run.start("--replicas=1", "--ranks-per-node=2", command=command)
     assert run.ended()[0] == 0
     errors = [event.data["error"] for event in run.events(Kind.CHECKPOINT_ENDED) if "error" in event.data]
-    assert errors == ["rank 0: OSError: [Errno 5] Input/output error (in rank 1)"]
+    assert fault == "kill" or errors == ["rank 0: OSError: [Errno 5] Input/output error (in rank 1)"]
     assert committed_steps(run, 0, attempt=1) == [3, 6]
     assert committed_steps(run, 0, attempt=2) == []
     assert (run.paths.root / "titan/final/step-6/.metadata").exists()

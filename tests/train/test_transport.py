@@ -28,6 +28,7 @@ SCENARIOS = [
     "heals_where_interfaces_cannot_be_listed",
     "collectives_in_a_state_dict_are_noticed",
     "aborted_quorum_ends_the_wait_for_the_donor",
+    "failed_donor_refuses_only_the_receivers_of_that_quorum",
     "moving_transfer_outlasts_the_timeout",
     "heal_corrects_a_striped_prefetch",
     "local_tensors_are_left_out",

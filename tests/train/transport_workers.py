@@ -236,6 +236,19 @@ def aborted_quorum_ends_the_wait_for_the_donor() -> None:
         receiver.recv_checkpoint(0, donor.metadata(), 5, forever)
 
 
+def failed_donor_refuses_only_the_receivers_of_that_quorum() -> None:
+    forever = timedelta(days=1)
+    donor = PeerTransport(forever, host="127.0.0.1", key=KEY)
+    receiver = make()
+    donor.quorum_id = receiver.quorum_id = lambda: 7
+    donor.on_failed_vote()
+    with expect(PeerRefused, "has failed in the donor"):
+        receiver.recv_checkpoint(0, donor.metadata(), 5, forever)
+    receiver.quorum_id = lambda: 8  # which the donor has not heard of yet
+    with expect((PeerRefused, TimeoutError), "in time|did not respond|timed out"):
+        receiver.recv_checkpoint(0, donor.metadata(), 5, timedelta(seconds=0.2))
+
+
 def heals_where_interfaces_cannot_be_listed() -> None:
     from unittest import mock
 

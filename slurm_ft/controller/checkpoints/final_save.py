@@ -28,10 +28,11 @@ from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import holders
 from slurm_ft.core.checkpoints import HANDOVER_PREFIX
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import GRACE_FACTOR, HangDetector
+from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.saves import MAX_REPEATS
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.timeouts import GRACE_FACTOR
 from slurm_ft.wire.protocol import FinalSave, LoadFinalModel, Turn
 
 REPORT_LAG = 10.0

@@ -21,11 +21,11 @@ from slurm_ft.core import holders, saves
 from slurm_ft.core.checkpoints import SHARED, Index
 from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import GRACE_FACTOR
 from slurm_ft.core.request_ids import BY_REPLICA, named_writer
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.timeouts import GRACE_FACTOR
 
 QUORUM_WAIT = 8.0
 """Seconds for the peers to go on without a replica that is blocked in its write."""

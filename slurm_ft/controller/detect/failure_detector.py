@@ -57,6 +57,7 @@ class FailureDetector:
         self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
         self._positions: dict[int, dict[int, list[RankPosition]]] = {}  # of the replicas that hang, by node
         self.votes = FailedVotes()
+        self._policy = spec.policy
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self.waits = QuorumWaits(spec.policy, supervisor, training, hangs)
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
@@ -83,7 +84,7 @@ class FailureDetector:
         if message.get("attempt") == replica.attempt and message.get("outside_training"):
             idle_nodes.add(peer.index)
         # Such a replica has stalled in a training step, where a hung rank may spin.
-        is_stalled = replica.was_left_out_early and self._training.progress.is_left_out(replica)
+        is_stalled = self._training.progress.is_left_behind(replica, self._supervisor.state)
         if message.get("attempt") == replica.attempt and message.get("works") and not is_stalled:
             self._hangs.worked(replica.id, now)
             self._alerts.worked(replica.id, now)
@@ -135,6 +136,7 @@ class FailureDetector:
     def check(self, now: float) -> None:
         self._check_links(now)
         self._check_hangs(now)
+        self._check_own_errors()
         self.waits.check(now)
         self._check_missing_ranks(now)
         self.divergence.check(now)
@@ -164,6 +166,15 @@ class FailureDetector:
             rank = 0 if replica.ranks == 1 else None  # until the stacks show more
             self._positions[replica_id] = {}
             self._record_failure(replica, rank, message, **details)
+
+    def _check_own_errors(self) -> None:
+        state = self._supervisor.state
+        for number, error in self.votes.to_restart(state, self._policy).items():
+            details = FailureDetails(age=self._clock() - error.first, signature=error.kind)
+            if (step := self._training.progress.of(number).step) is not None:
+                details["train_step"] = step
+            what = f"its own error keeps failing the sync steps: {error.text}"
+            self._record_failure(state.replicas[number], error.rank, what, **details)
 
     def on_positions(self, peer: Peer, report: protocol.Positions) -> None:
         """Names the suspects of a hang, once all nodes of the replica have said where their ranks are."""

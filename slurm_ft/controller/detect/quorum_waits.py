@@ -15,63 +15,33 @@ limit here. The replica is not left out before the join timeout:
 - for the rest of the job, once it has woken after being left out;
 - in the first steps of an attempt, or in the last step if the script reports `total_steps`;
 - with a longer `--timeout join`, with `--hang-after 0`, or with the user's own Lighthouse.
+
+An evaluation is awaited even longer (evaluations.py), unless the run stops: then it must not delay the checkpoint.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 
+from slurm_ft.controller.detect.activity import SKEW, Activity
 from slurm_ft.controller.detect.alerts import StallTimer
+from slurm_ft.controller.detect.evaluations import Evaluations
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes, phases, vote_errors
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import FACTOR, HangDetector, is_finishing
-from slurm_ft.core.holders import may_finish_alone
 from slurm_ft.core.ranges import to_ranges
 from slurm_ft.core.spec import Lighthouse, Policy
 from slurm_ft.core.state import Replica
-from slurm_ft.core.step_times import WINDOW
 from slurm_ft.wire.protocol import Confirm, Heartbeat, SyncFailed
 
 MIN_WAIT = 60.0
 """A replica is left out after this many seconds, or FACTOR step times if that is longer."""
 NOTICE = 0.25
 """The share of that time after which the log says who waits for whom."""
-SKEW = 3.0
-"""Seconds by which replicas that have waited together may differ in asking for their next quorum."""
 ORDINARY_PHASES = frozenset({phases.TRAIN, "imported", "joined", *phases.RESUMED})
 """Any other phase announces a pause."""
-
-
-@dataclass
-class _Activity:
-    """What the heartbeats have shown of an attempt. `asked_at` is infinite unless all its ranks ask for a quorum."""
-
-    timer: StallTimer
-    heartbeats: dict[int, Heartbeat] = field(default_factory=dict)  # the latest of each node
-    excused_at: float = -math.inf
-    asked_at: float = math.inf
-
-    @property
-    def stalled_since(self) -> float:
-        return max(self.timer.step_times.moved_at, self.excused_at)
-
-    @property
-    def limit(self) -> float:
-        """The seconds for which it may hold its peers up. That is infinite until its step time is known."""
-        step_seconds = min(heartbeat.get("report_seconds") or math.inf for heartbeat in self.heartbeats.values())
-        gaps = self.timer.step_times.steps
-        # Optimizer steps may be more frequent than reports.
-        longest_gap = max(gaps) if len(gaps) == WINDOW else math.inf
-        return max(MIN_WAIT, FACTOR * min(step_seconds, longest_gap))
-
-    def longest_pause(self, since: float) -> float:
-        """Returns for how long a replica that asks for a quorum has stood still itself after `since`."""
-        times = self.timer.step_times
-        pauses = (*times.pauses, (self.asked_at, self.asked_at - times.moved_at))
-        return max(0.0, *(min(seconds, ended - since) for ended, seconds in pauses))
 
 
 class QuorumWaits:
@@ -83,24 +53,25 @@ class QuorumWaits:
         self._hangs = hangs
         self._has_own_timeout = not policy.hang_after or policy.lighthouse.join_timeout_ms > Lighthouse.join_timeout_ms
         self._min_replicas = policy.min_replicas
-        self._timed_out_at = -math.inf  # the last collective between replicas
-        self.activities: dict[int, _Activity] = {}
+        self._timed_out_quorum: int | None = None  # the last in which a collective has timed out
+        self.activities: dict[int, Activity] = {}
+        self._evaluations = Evaluations(policy, supervisor, self.activities)
 
     def on_heartbeat(self, replica: Replica, index: int, heartbeat: Heartbeat, now: float) -> None:
         """Takes a heartbeat of the replica's current attempt."""
         state = self._supervisor.state
         progress = self._training.progress.of(replica.id)
         count = progress.position + progress.optimizer_moves
-        activity = self.activities.setdefault(replica.id, _Activity(StallTimer(count, now)))
+        activity = self.activities.setdefault(replica.id, Activity(StallTimer(count, now)))
         activity.timer.advance(count, now)
         activity.heartbeats[index] = heartbeat
         all_ask = sum(each.get("asks", 0) for each in activity.heartbeats.values()) >= replica.ranks
         activity.asked_at = min(activity.asked_at, now) if all_ask else math.inf
-        for description in heartbeat.get("protection", []):  # a script's Manager may need more than the run
-            self._min_replicas = max(self._min_replicas, description.get("min_replicas", 1))
 
         is_announced = state.is_writing(replica) or not ORDINARY_PHASES.issuperset(replica.phases.values())
         waits_itself = self._hangs.all_ranks_wait(replica)
+        if replica.is_donor and not replica.has_left:
+            self._hangs.pauses.observe(replica.id, count, waits_itself, now)
         if is_announced or waits_itself or not replica.is_donor:
             activity.excused_at = now
         note = self._training.progress.awaited.get(replica.id)
@@ -109,7 +80,7 @@ class QuorumWaits:
 
     def _on_woken(self, replica: Replica) -> None:
         text = f"replica {replica.id} makes progress again"
-        if self._training.progress.is_left_out(replica):
+        if self._training.progress.is_left_out(replica) and not self._supervisor.state.stop:
             text += self._outlook(replica)
             text += (
                 '. If it has paused on purpose, call report_phase("eval") before such a '
@@ -121,15 +92,15 @@ class QuorumWaits:
         """Returns what follows for a replica that wakes after it was left out, as the end of a sentence."""
         state = self._supervisor.state
         have_all_left = all(peer.has_left for peer in state.replicas if peer.id != replica.id)
-        if not (state.training_is_finished or have_all_left):
-            return ", and heals from its peers"
-        if may_finish_alone(replica, state) and not state.writes.final_ids:
-            return " after its peers have finished; warning: if it trains on alone, its result lacks their last steps"
-        return " after its peers have finished"
+        has_no_donor = state.training_is_finished or have_all_left
+        return " after its peers have finished" if has_no_donor else ", and heals from its peers"
 
     def on_sync_failed(self, report: SyncFailed, now: float) -> None:
-        if vote_errors.TIMEOUT.search(report["error"]):
-            self._timed_out_at = now
+        is_news = report["quorum_id"] != self._timed_out_quorum  # the replicas repeat their reports
+        if is_news and vote_errors.TIMEOUT.search(report["error"]):
+            self._timed_out_quorum = report["quorum_id"]
+            waited = min(report["seconds"], vote_errors.stalled_seconds(report["error"]))
+            self._hangs.pauses.collective_timed_out(waited, now)
 
     def on_quorum(self, request: Confirm, now: float) -> None:
         """Takes a quorum that lacks a replica. The join timeout may have ended the wait first."""
@@ -140,6 +111,7 @@ class QuorumWaits:
                 self._leave_out(replica, now - self.activities[number].stalled_since)
 
     def check(self, now: float) -> None:
+        self._evaluations.check(self._training.progress, now)
         if all(now - activity.asked_at < SKEW for activity in self.activities.values()):
             return
         self._supervisor.flush_all_commits()
@@ -150,19 +122,24 @@ class QuorumWaits:
         peer = max(donors, key=lambda donor: donor.sync_steps, default=None)
         if peer is None or now - self.activities[peer.id].asked_at < SKEW:
             return
-        may_go_on = len(asking) >= self._min_replicas and not progress.of(peer.id).is_at_last_step
-        for number, activity in self.activities.items():
+        are_enough = state.quorum_lowered or len(asking) >= state.required_replicas(self._min_replicas)
+        may_go_on = are_enough and not progress.of(peer.id).is_at_last_step
+        # If most replicas still evaluate, they are about to come back together.
+        must_save = bool(state.stop) and are_enough and 2 * len(asking) >= len(state.running)
+        late = {number: each.stalled_since for number, each in self.activities.items() if number not in asking}
+        shared = self._hangs.pauses.shared(late, state)
+        for number, since in late.items():
             replica = state.replicas[number]
-            since = activity.stalled_since
-            # A pause that the peer has shared does not count, unless it was spent waiting in a collective.
-            shared = 0.0 if self._timed_out_at > since else self.activities[peer.id].longest_pause(since)
-            lag = now - since - shared
-            if lag < NOTICE * activity.limit or not self._is_expected(replica, peer.sync_steps):
+            if not self._is_expected(replica, peer.sync_steps):
                 continue
+            lag = now - since - shared[number]
+            limit = max(MIN_WAIT, FACTOR * self.activities[number].step_seconds)
             keeps_join_timeout = self._has_own_timeout or progress.of(number).has_woken
-            if lag >= activity.limit and may_go_on and not keeps_join_timeout:
-                self._leave_out(replica, now - since, is_early=True)
-            elif number not in progress.awaited:
+            if replica.is_evaluating and must_save:
+                self._leave_out(replica, now - self.activities[number].timer.step_times.moved_at)
+            elif lag >= limit and may_go_on and not keeps_join_timeout:
+                self._leave_out(replica, now - since)
+            elif lag >= NOTICE * limit and number not in progress.awaited:
                 subject = f"replicas {to_ranges(asking)} wait" if len(asking) > 1 else f"replica {peer.id} waits"
                 note = notes.awaited(f"{subject} for replica {number}", now - since, progress.of(number).position)
                 self._supervisor.record(Kind.NOTE, number, **note)
@@ -172,7 +149,7 @@ class QuorumWaits:
         trains = replica.is_donor and not replica.has_left and not is_finishing(replica, self._supervisor.state)
         return trains and replica.sync_steps <= step and not self._training.progress.is_left_out(replica)
 
-    def _leave_out(self, replica: Replica, seconds: float, is_early: bool = False) -> None:
+    def _leave_out(self, replica: Replica, seconds: float) -> None:
         position = self._training.progress.of(replica.id).position
-        note = notes.left_out(f"the training goes on without replica {replica.id}", seconds, position, is_early)
+        note = notes.left_out(f"the training goes on without replica {replica.id}", seconds, position)
         self._supervisor.record(Kind.NOTE, replica.id, **note)

@@ -10,9 +10,9 @@ A holder is an absent replica that has committed the quorum's step, or was heale
 - If a stop has half of `save_within` left and no checkpoint yet, a quorum with work of its own commits and saves.
 - If a member has been that far itself, the script has rolled back on purpose, and the quorum commits.
 
-A script without a final save may leave its result to replica 0. So once the holders have exited or shut their Managers
-down without such a save, a replica may repeat the last sync step, or a training that ended before it had started. A
-waiting majority that includes replica 0 finishes the training itself.
+A script without a final save may leave its result to replica 0. So once the holders have shut their Managers down
+without such a save, a replica may repeat the last sync step. If they have exited and left no result (core/results.py),
+replica 0 finishes the training alone or with its waiting majority, and so does a replica that has only just started.
 
 A vote waits for up to half of the Manager's timeout, and then fails, so that the script can try again. A new controller
 starts the timeouts again.
@@ -20,13 +20,14 @@ starts the timeouts again.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
-from slurm_ft.core import holders
+from slurm_ft.core import holders, notes
 from slurm_ft.core.checkpoints import SHARED
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
@@ -111,7 +112,11 @@ class HeldBack:
         peers = [number for number in members if number in running or number in finished]
         newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
         if not newer:
-            return Ruling(self._restart_for_checkpoint(proposal))
+            refusal = self._restart_for_checkpoint(proposal)
+            if not refusal:
+                self._note_repetition(sender, holders.repeated_steps(proposal, peers, state))
+            return Ruling(refusal)
+        self._hangs.held_back(time.monotonic())
         self._note_held(proposal, newer[0])
         return Ruling(holders.describe(newer[0]), wait=not any(map(self._hangs.all_ranks_wait, newer)))
 
@@ -163,6 +168,11 @@ class HeldBack:
             may_write = 0 in members and (not proposal.is_minority or may_lack_last_step) and not holder.has_finished
             newest = {"step": holder.held_steps - 1, "may_write": may_write}
             self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
+
+    def _note_repetition(self, sender: int, sync_steps: int) -> None:
+        if sync_steps > self._state.replicas[sender].repeated_steps:
+            text = notes.WARNING_PREFIX + holders.describe_repetition(sender, "trains", sync_steps)
+            self._supervisor.record(Kind.NOTE, sender, **notes.repeats(text, sync_steps))
 
     def _restart_for_checkpoint(self, proposal: Proposal) -> str:
         """Restarts the members if a newer state has reached the disk since they started. Returns why, or ''."""

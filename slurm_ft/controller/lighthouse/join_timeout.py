@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind, occurred_at
+from slurm_ft.core.spec import Lighthouse
 from slurm_ft.node.rank_command import expand_titan
-from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.util.statistics import median_low
 
 INTERVAL_FACTOR = 3.0
@@ -20,7 +20,7 @@ SLOWDOWN_FACTOR = 10.0
 """The factor by which sudden load on a node may stretch a sync interval."""
 DEFAULT_TIMEOUT = 60.0
 """torchft's default join timeout in seconds."""
-LEVELS = (20.0, DEFAULT_TIMEOUT, 240.0)
+LEVELS = (Lighthouse.join_timeout_ms / 1000, DEFAULT_TIMEOUT, 240.0)
 """The timeouts between the minimum and the maximum. Each change restarts the Lighthouse, so they are far apart."""
 MAX_SAMPLES = 32
 MIN_SAMPLES = 5
@@ -71,9 +71,7 @@ class JoinTimeout:
     """The time until this job's first commit. A restarted Lighthouse must still see why it was restarted."""
     _now: float = 0.0
 
-    def read(self, log: Follower) -> None:
-        for event in log.stream():
-            self.observe(event)
+    def on_log_read(self) -> None:
         self._now = time.time()
 
     def observe(self, event: Event) -> None:

@@ -13,20 +13,22 @@ if __name__ == "__main__":
 
 import argparse
 import contextlib
+import functools
 import importlib.machinery
 import importlib.util
 import itertools
 import os
 import signal
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from slurm_ft import env
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
-from slurm_ft.controller.lighthouse.quorum_ids import advance, reserve
+from slurm_ft.controller.lighthouse.placeholders import Placeholders
+from slurm_ft.controller.lighthouse.quorum_ids import RPC_TIMEOUT, advance, reserve
 from slurm_ft.node.rank_command import is_python
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Follower, log_size
@@ -80,7 +82,17 @@ def _load(path: Path) -> ModuleType:
     return module
 
 
-def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: float, address_file: Path) -> None:
+def _read(log: Follower, estimate: JoinTimeout, placeholders: Placeholders) -> None:
+    for event in log.stream():
+        estimate.observe(event)
+        placeholders.observe(event)
+    estimate.on_log_read()
+    placeholders.on_log_read()
+
+
+def _exit_when_outdated(
+    read_log: Callable[[], None], estimate: JoinTimeout, join_timeout: float, address_file: Path
+) -> None:
     """Terminates this process when the join timeout no longer fits or must begin anew, or the minimum quorum changes.
 
     A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
@@ -91,7 +103,7 @@ def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: floa
     while True:
         threading.Event().wait(POLL_INTERVAL)
         with contextlib.suppress(OSError):  # the run folder is unavailable
-            estimate.read(log)
+            read_log()
             too_long = provisional and estimate.is_too_long(join_timeout)
             if too_long or estimate.is_too_short(join_timeout) or (estimate.lowered, estimate.regroups) != requests:
                 linked_files.write(address_file, "")
@@ -144,7 +156,9 @@ def main() -> None:
     maximum = options.most_join_timeout_ms / 1000
     estimate = JoinTimeout(minimum, max(minimum, maximum), options.between)
     log = Follower(options.events, max(0, log_size(options.events) - LOG_TAIL_BYTES))
-    estimate.read(log)
+    placeholders = Placeholders(options.heartbeat_timeout_ms / 1000)
+    read_log = functools.partial(_read, log, estimate, placeholders)
+    read_log()
     join_timeout = estimate.seconds
     if estimate.lowered:
         options.min_replicas = 1
@@ -158,9 +172,11 @@ def main() -> None:
     if first := reserve(options.events, options.address_file.parent):
         reached = advance(torchft, address, first, options.min_replicas, options.heartbeat_timeout_ms / 1000)
         print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}", flush=True)
+    client = torchft.LighthouseClient(address, connect_timeout=RPC_TIMEOUT)
+    threading.Thread(target=placeholders.run, args=(client.heartbeat,), daemon=True).start()
     # Only now may agents connect: an earlier request could get a quorum ID that was used before.
     linked_files.write(options.address_file, f"{address}\n")
-    args = log, estimate, join_timeout, options.address_file
+    args = read_log, estimate, join_timeout, options.address_file
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
     signal.sigwait({signal.SIGTERM, signal.SIGINT})
     server.shutdown()

@@ -166,7 +166,7 @@ class KubernetesWatch:
         staying = {name for name, pod in pods.items() if not is_terminating(pod) and not is_evicted(pod)}
         leaving = {replica.id for name, replica in owners.items() if name not in staying}
         others = sum(replica.state is State.TRAINING and replica.id not in leaving for replica in state.replicas)
-        return state.uses_torchft and others >= self._spec.policy.min_replicas
+        return state.uses_torchft and others >= state.required_replicas(self._spec.policy.min_replicas)
 
     def _is_saving(self, pod: str, replica: Replica) -> bool:
         """A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`."""

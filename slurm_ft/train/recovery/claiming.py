@@ -24,6 +24,7 @@ from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import Identity, Known, Match, changes, digest, recognize
+from slurm_ft.util import call_inputs
 from slurm_ft.util.debug_log import debug
 
 OWN_NAME = "give each training its own directory (output_dir, default_root_dir), or its own name in `keep`"
@@ -114,7 +115,14 @@ def _known(training: JournaledTraining, new: Identity, known: Sequence[Journaled
         is_meant=training.is_old_result,
         may_be_skipped=entry.may_be_skipped or _was_passed_by(training, known),
         saved_weights=entry.saved_weights,
+        is_unedited=_is_unedited(training),
     )
+
+
+def _is_unedited(training: JournaledTraining) -> bool:
+    submission = training.submission
+    may_be_pickled = "SUBMITIT_EXECUTOR" in os.environ or bool(call_inputs.current())  # such code is not pinned
+    return training.entry.submission_id in submission.same_as and not may_be_pickled and not submission.force_resume
 
 
 def _was_passed_by(training: JournaledTraining, known: Sequence[JournaledTraining]) -> bool:

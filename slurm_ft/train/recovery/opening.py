@@ -116,6 +116,7 @@ def _count_and_describe(given: Given) -> claiming.TrainingStart:
         has_loaded=given.has_loaded,
         ids=volatile.hexadecimal_ids(given.name),
         aliases=[claiming.digest_name(name) for name in volatile.without_job_id(given.name)],
+        ranks=collectives.replica().size * int(os.environ.get(env.NUM_REPLICA_GROUPS, "1")),
     )
     return claiming.TrainingStart(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
 

@@ -26,6 +26,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft import env
+from slurm_ft.core.vote_errors import StepRejected
 from slurm_ft.train.patches.torchft_internals import ClientProxy
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -132,7 +133,7 @@ class FencedClient(ClientProxy):
             limit = default_timeouts().get("timeout", 60.0)
             if reason := self._ask_controller(step, min(timeout.total_seconds(), limit) / 2):
                 print(f"slurm-ft: step {step} is not committed: {reason}", flush=True)
-                progress.report_vote_error(RuntimeError(reason))
+                progress.report_vote_error(StepRejected(reason))
                 vote = False
             else:
                 self._confirmed = self.quorum.quorum_id

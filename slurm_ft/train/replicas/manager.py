@@ -26,6 +26,7 @@ import torchft
 from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
+from slurm_ft.core.vote_errors import StepRejected
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import log_warning
 from slurm_ft.train.patches import torchft as torchft_patches
@@ -234,6 +235,7 @@ class Manager(ManagerBase):
             self._watchdog = Watchdog(self, watched)
         if self._directory is not None:
             self._directory.transport.is_aborted = watched.is_aborted
+            self._directory.transport.quorum_id = watched.quorum_id
         if has_controller():
             self._failed_syncs = FailedSyncs(self._view)
 
@@ -437,7 +439,7 @@ class Manager(ManagerBase):
     def reject(self, reason: str) -> None:
         """Votes against this sync step. The process group stays open, because peers may still be receiving."""
         if self.errored() is None:
-            super().report_error(error := RuntimeError(reason))
+            super().report_error(error := StepRejected(reason))
             self._on_first_error(error, is_refusal=True)
 
     def _on_first_error(self, error: Exception, is_refusal: bool = False) -> None:
@@ -529,7 +531,7 @@ class Manager(ManagerBase):
     def _fail_step(self, message: str) -> None:
         """Logs `message`, makes this rank vote against the commit, and aborts the process group."""
         self._view.logger.warn(message)
-        self.report_error(RuntimeError(message))
+        self.report_error(StepRejected(message))
 
     def _prepare_for_joiners(self) -> float:
         """Offers joining peers this rank's state if the passes follow the quorum.
@@ -687,10 +689,12 @@ class Manager(ManagerBase):
             self._watchdog.limit.on_link_failure()
 
     def _after_vote(self) -> None:
-        """Tells the quorum client, the batch comparison, the watchdog and the provider that the vote is over."""
+        """Tells the parts of this Manager that the vote is over."""
         self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
             self._digests.on_commit(len(self.members))
+        if self._directory is not None and not self.committed:
+            self._directory.transport.on_failed_vote()
         if self._watchdog is not None:
             self._watchdog.on_vote(self.committed)
         if self._provider is not None:
@@ -704,11 +708,14 @@ class Manager(ManagerBase):
 
         A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
         saves only after a commit may commit in it. A program with `on_save` first gets the chance to save without a
-        commit.
+        commit. A quorum below a higher minimum of the script forms at any time, so a periodic request waives none.
         """
         minimum = self._view.min_replica_size
         saver = local_saver()
-        if saver and saver.waiting and len(self.members) < RankInfo.from_environ().min_replicas:
+        waived_below = RankInfo.from_environ().min_replicas
+        if saver and saver.requested:
+            waived_below = max(waived_below, minimum)
+        if saver and saver.waiting and len(self.members) < waived_below:
             self._votes_before_save += 1
             needs_commit_to_save = saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1
             if needs_commit_to_save:

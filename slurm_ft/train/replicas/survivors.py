@@ -131,6 +131,9 @@ class WatchedManager:
     def is_aborted(self) -> bool:
         return self.aborted
 
+    def quorum_id(self) -> int | None:
+        return self._quorum_id
+
     def traffic(self) -> int:
         """Returns the bytes that have moved over the process group's TCP connections."""
         return bytes_moved(self._connections)
@@ -344,7 +347,7 @@ def _watch(manager: Any, report: Send) -> None:
     _managers[manager] = watched
     _is_member = True
     managers.add(manager)
-    report("member", id=view.replica_id, timeouts=view.timeouts)
-    protection.update(peers=True)
-    protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing
+    minimum = getattr(view, "min_replica_size", 1)  # a private attribute, which may be missing
+    report("member", id=view.replica_id, timeouts=view.timeouts, min_replica_size=minimum)
+    protection.update(peers=True, min_replicas=minimum)
     watched.store_port = view.store.port

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 import torch
 
+from slurm_ft.core import vote_errors
 from slurm_ft.train.patches.torchft import replace_timeouts
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
@@ -177,7 +178,7 @@ class Watchdog:
             stalled = time.monotonic() - self._moved_at
             self.limit.on_members(self._watched.members)
             if self.limit.is_exceeded(stalled, manager.step_seconds):
-                message = f"timed out: a collective between replicas made no progress for {stalled:.0f} s"
+                message = vote_errors.STALLED.format(stalled)
                 ManagerView(manager).logger.warn(message)
                 manager.report_error(TimeoutError(message))
         return True

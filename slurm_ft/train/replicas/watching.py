@@ -10,12 +10,14 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.replicas import gloo, launch_order, nccl, survivors
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors.final_weights import FinalWeights
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
 
 def watch_torchft(channel: progress.Channel) -> None:
     """Reports torchft's quorums and commits to the agent, and lets the agent abort collectives with a lost replica."""
     progress.observe_torchft(channel)
+    FinalWeights(channel).watch()
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", survivors.install_store)
     after_import("torchft.process_group", torchft_patches.raise_after_abort)

@@ -133,6 +133,8 @@ class Channel:
 _channel: Channel | None = None
 step_completed: Publisher[Callable[[], None]] = Publisher()
 """Follows each new training step that the program reports, and each commit."""
+step_committed: Publisher[Callable[[], None]] = Publisher()
+"""Follows each commit, in the thread that has voted."""
 step_reported: Publisher[Callable[[int], None]] = Publisher()
 """Follows each call of `report` with a step, in the training thread."""
 _phase = ""
@@ -286,6 +288,7 @@ class TorchftHandler(logging.Handler):
             committed = bool(fields.get("commit_result"))
             self._channel.send("commit", step=fields.get("step"), committed=committed, quorum_id=quorum_id)
             if committed:
+                step_committed.emit()
                 step_completed.emit()
         else:
             self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], quorum_id=quorum_id)

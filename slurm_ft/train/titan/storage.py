@@ -495,14 +495,13 @@ class TitanStorage:
         if trainer.group.any(not all_finite(state)):
             finish(wrote=False, error=NOT_FINITE)
             raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
-        path = ""
         try:
             path, error = self._save_last_state(state) if self._saver else ("", "")
-            model = self._export()
-        except (Exception, CheckpointException) as failure:
             if path:  # as an ordinary checkpoint, so that a restart repeats only the export
                 finish_state = self._begin(request="")
                 finish_state(path)
+            model = self._export()
+        except (Exception, CheckpointException) as failure:
             finish(wrote=False, error=describe(failure))
             raise
         if error:

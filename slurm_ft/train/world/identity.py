@@ -20,6 +20,8 @@ one name apart. The first row that applies decides:
        settings or these inputs
 
 Row 7 also applies in a chain's next job, if the settings and data are the same and each name has its own job's ID.
+Rows 6 and 7 do not apply to other hyperparameters if the user is known to have changed nothing. Then the script itself
+has chosen them, as a search does for its next trial.
 
 A training in doubt starts from the beginning. That repeats work. Trainings that differ only in their code can
 still be confused: see docs/restarts.md#which-training-it-is.
@@ -56,6 +58,7 @@ class Identity:
         stage: How often this process has trained the same model before.
         has_loaded: Whether the script has loaded a checkpoint by itself, so that `weights` are not the initial ones.
         aliases: What `name` would be if a number in it were the job's ID. A short one could also be a fold or a seed.
+        ranks: The number of ranks in all replicas, by which a script may scale its hyperparameters. 0 in older entries.
     """
 
     name: str
@@ -68,6 +71,7 @@ class Identity:
     has_loaded: bool = False
     ids: list[str] | None = None
     aliases: list[str] = field(default_factory=list)
+    ranks: int = 0
 
 
 class Known(NamedTuple):
@@ -80,6 +84,7 @@ class Known(NamedTuple):
         is_resubmitted: Whether the user has submitted the run again since it last started.
         is_meant: Whether a resubmission that changes it still means this training, although it is over.
         may_be_skipped: Whether the next training would look the same, and the command may have noted this one as done.
+        is_unedited: Whether the command and its files are known to be the same as when it last started.
         saved_weights: `Identity.weights` for each checkpoint that its script has written.
     """
 
@@ -91,6 +96,7 @@ class Known(NamedTuple):
     is_meant: bool = False
     may_be_skipped: bool = False
     saved_weights: Collection[str] = ()
+    is_unedited: bool = False
 
 
 @dataclass(frozen=True)
@@ -201,6 +207,8 @@ def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[K
         return None
     (only,) = left
     old = only.identity
+    if _is_next_trial(new, only):
+        return None
     if not named:
         is_related = old.inputs == new.inputs or _has_same_settings(only, new)
         return only if len(known) == 1 and is_related and not only.is_over else None
@@ -208,6 +216,12 @@ def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[K
         return None
     is_meant = len(named) == 1 and (only.is_meant or is_longer(new, old))
     return only if is_meant or not only.is_over else None
+
+
+def _is_next_trial(new: Identity, known: Known) -> bool:
+    old = known.identity
+    is_given_the_same = known.is_unedited and old.inputs == new.inputs and old.ranks == new.ranks > 0
+    return is_given_the_same and not _has_same_settings(known, new)
 
 
 def _has_other_job_id(old: Identity, new: Identity) -> bool:

@@ -1,4 +1,7 @@
-"""Remembers the files of a run that has succeeded, so that a resubmission cannot pass its result off as a new one."""
+"""Tells whether a resubmission has other files than the submission before it.
+
+If so, it must not pass the result of a run that has succeeded off as a new one. If not, the user has edited nothing.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,15 @@ def describe_files(pinned: Path) -> Files:
 
 def changed_files(files: Mapping[str, str | list[int]]) -> list[str]:
     return sorted(path for path, old in files.items() if old != (_digest if isinstance(old, str) else stamp_of)(path))
+
+
+def are_unchanged(pinned: Path) -> bool:
+    """Returns whether a submission has pinned files, and all of them are known to be as they were."""
+    try:
+        files = describe_files(pinned)
+        return bool(files) and not changed_files(files)
+    except OSError:
+        return False
 
 
 def _digest(path: str) -> str:

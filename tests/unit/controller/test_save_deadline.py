@@ -151,7 +151,10 @@ def test_a_signal_that_arrives_twice_is_one_stop_request():
 def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():
     run = StoppingRun(5)
     assert run.wait(600) == 60 + Policy.hang_after
-    assert stop_lines(Ledger(run.events))[0] == "nothing was saved at this stop: no rank responded before the timeout"
+    assert (
+        stop_lines(Ledger(run.events))[0]
+        == "nothing was saved at this stop: no rank responded before it exited or timed out"
+    )
 
 
 @pytest.mark.parametrize(

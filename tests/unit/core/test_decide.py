@@ -131,6 +131,8 @@ def test_transitions_match_the_table(state: State, kind: Kind) -> None:
         if kind in (K.JIT_STARTED, K.JIT_ENDED):  # a write outlasts the states of its attempt
             assert now.jit.writing is (kind is K.JIT_STARTED)
             now = replace(now, jit=before.jit)
+        assert now.has_saved_weights is (kind is K.WEIGHTS_SAVED)
+        now = replace(now, has_saved_weights=False)
         assert replace(now, committed=before.committed, phases=before.phases) == before
 
 
@@ -379,7 +381,9 @@ def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done
 def test_grace_period_after_a_peer_has_finished(
     attempt: int, committed: int | None, passed: float, ended: bool
 ) -> None:
-    replica = replace(in_state(S.TRAINING), attempt=attempt, committed=committed)
+    replica = replace(
+        in_state(S.TRAINING), attempt=attempt, committed=committed, failure=CRASH if attempt > 1 else None
+    )
     finished = replace(in_state(S.DONE), id=1, committed=99)
     state = RunState((replica, finished), started=0.0, uses_torchft=True, first_done=200.0)
     actions, _ = decide(200.0 + passed, state, Policy())
@@ -395,9 +399,9 @@ ENDS: Update = (K.STEP_ENDING, {"then": "STOPPED", "why": "it is late"})
 GIVEN_UP: tuple[Update, ...] = (ENDS, (K.STEP_EXITED, {}))
 
 
-def ended_after_its_peer(*updates: Update) -> EndRun:
-    """Returns how the run ends if one replica finished at sync step 99 and the other has these events."""
-    finished = replace(in_state(S.DONE), id=1, committed=99)
+def ended_after_its_peer(*updates: Update, peer_has_saved: bool = True) -> EndRun:
+    """Returns how the run ends if replica 1 finished at sync step 99 and replica 0 has these events."""
+    finished = replace(in_state(S.DONE), id=1, committed=99, has_saved_weights=peer_has_saved)
     state = RunState((in_state(S.TRAINING), finished), started=0.0, uses_torchft=True, first_done=200.0)
     for kind, data in updates:
         state = observe(state, Event(250.0, kind, 0, data))
@@ -423,9 +427,53 @@ def test_replica_that_exits_behind_does_not_count_as_finished(step: int, why: st
     assert (end.code, end.why) == (EXIT_DONE, why)
 
 
+EXITS: tuple[Update, ...] = ((K.RANK_DONE, {"rank": 0}), (K.STEP_EXITED, {"code": 0}))
+MISSES_LAST_STEP: Update = (K.COMMIT, {"attempt": 3, "step": 98, "committed": True})
+RESTARTS: tuple[Update, ...] = (
+    (K.CLEARING, {}),
+    (K.AGENT_CLEARED, {"index": 0, "port": 1}),
+    (K.RANKS_STARTED, {"attempt": 4}),
+)
+
+
+@pytest.mark.parametrize(
+    ("updates", "code"),
+    [
+        pytest.param((COMMITTED, *EXITS), EXIT_DONE, id="final weights"),
+        pytest.param((MISSES_LAST_STEP, (K.WEIGHTS_SAVED, {"attempt": 3}), *EXITS), EXIT_DONE, id="saved"),
+        pytest.param((MISSES_LAST_STEP, (K.WEIGHTS_SAVED, {"attempt": 2}), *EXITS), EXIT_FAILED, id="earlier attempt"),
+        pytest.param((MISSES_LAST_STEP, *EXITS), EXIT_FAILED, id="behind"),
+        pytest.param((COMMITTED, FAILS, *GIVEN_UP), EXIT_FAILED, id="lost"),
+        pytest.param(
+            (COMMITTED, (K.WEIGHTS_SAVED, {}), FAILS, *GIVEN_UP), EXIT_FAILED, id="lost after one rank's save"
+        ),
+    ],
+)
+def test_exit_code_0_needs_replica_0_if_no_peer_has_saved(updates: tuple[Update, ...], code: int) -> None:
+    end = ended_after_its_peer(*updates, peer_has_saved=False)
+    assert (end.code, "submit the run again" in end.why) == (code, code == EXIT_FAILED)
+
+
+@pytest.mark.parametrize(
+    ("commit", "failure", "later", "code"),
+    [
+        pytest.param(COMMITTED, {"code": 1}, GIVEN_UP, EXIT_FAILED, id="raises"),
+        pytest.param(COMMITTED, {"code": 1}, (*RESTARTS, (K.RANK_FAILED, {}), *GIVEN_UP), EXIT_FAILED, id="restarted"),
+        pytest.param(COMMITTED, {"code": 1}, (*RESTARTS, *EXITS), EXIT_DONE, id="succeeds the next time"),
+        pytest.param(MISSES_LAST_STEP, {"code": 1}, GIVEN_UP, EXIT_DONE, id="during the training"),
+        pytest.param(COMMITTED, {"code": -9, "signal": "SIGKILL"}, GIVEN_UP, EXIT_DONE, id="killed"),
+        pytest.param(COMMITTED, {"code": 137}, GIVEN_UP, EXIT_DONE, id="killed behind a wrapper"),
+    ],
+)
+def test_error_of_replica_0_after_the_last_step_fails_the_run(
+    commit: Update, failure: dict[str, Any], later: tuple[Update, ...], code: int
+) -> None:
+    end = ended_after_its_peer(commit, (K.RANK_FAILED, {"attempt": 3, "what": "KeyError", **failure}), *later)
+    assert (end.code, "after the last step: KeyError" in end.why) == (code, code == EXIT_FAILED)
+
+
 def test_restart_does_not_hide_an_interrupted_last_checkpoint() -> None:
-    again = ((K.CLEARING, {}), (K.AGENT_CLEARED, {"index": 0, "port": 1}), (K.RANKS_STARTED, {"attempt": 4}))
-    end = ended_after_its_peer(COMMITTED, WRITES, FAILS, *again, (K.RANK_DONE, {"rank": 0}), (K.STEP_EXITED, {}))
+    end = ended_after_its_peer(COMMITTED, WRITES, FAILS, *RESTARTS, *EXITS)
     assert (end.code, end.why[:24]) == (EXIT_FAILED, "2 of 2 replicas finished")
 
 
@@ -539,7 +587,7 @@ def test_infrastructure_failure_without_progress_is_no_crash_loop(changes: dict[
 
 @pytest.mark.parametrize(("writer", "code"), [(DONE, EXIT_DONE), (STOPPED, EXIT_FAILED)])
 def test_writer_that_fell_behind_fails_the_run_unless_it_has_finished(writer: Replica, code: int) -> None:
-    replicas = replace(writer, committed=8), replace(DONE, id=1, committed=9)
+    replicas = replace(writer, committed=8), replace(DONE, id=1, committed=9, has_saved_weights=True)
     state = RunState(replicas, uses_torchft=True, first_done=100.0, late_writers=frozenset({0}))
     actions, _ = decide(200.0, state, POLICY)
     assert [action.code for action in actions if isinstance(action, EndRun)] == [code]

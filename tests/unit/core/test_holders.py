@@ -62,17 +62,20 @@ def test_a_replica_that_leaves_at_a_stop_has_finished_only_if_the_final_model_is
 
 
 @pytest.mark.parametrize(
-    ("changes", "outdated"),
+    ("changes", "peer_has_saved", "outdated"),
     [
-        pytest.param({"committed": 4}, {0}, id="far behind"),
-        pytest.param({"committed": 8}, set(), id="has missed the last step"),
-        pytest.param({}, set(), id="late starter"),
-        pytest.param({"failure": KILLED}, {0}, id="restarted"),
+        pytest.param({"committed": 4}, False, set(), id="far behind"),
+        pytest.param({"committed": 4}, True, {0}, id="far behind a result"),
+        pytest.param({"committed": 8}, True, set(), id="has missed the last step"),
+        pytest.param({}, False, set(), id="late starter"),
+        pytest.param({}, True, {0}, id="has started after a result"),
+        pytest.param({"failure": KILLED}, False, {0}, id="restarted"),
+        pytest.param({"failure": KILLED, "healed_steps": 4}, False, set(), id="healed"),
     ],
 )
-def test_without_a_final_model_a_replica_is_outdated_unless_it_may_still_write_one(changes, outdated):
+def test_without_a_final_model_a_replica_is_outdated_unless_it_may_still_write_one(changes, peer_has_saved, outdated):
     behind = Replica(0, ("node0",), state=State.TRAINING, **changes)
-    finished = Replica(1, ("node1",), state=State.DONE, committed=9)
+    finished = Replica(1, ("node1",), state=State.DONE, committed=9, has_saved_weights=peer_has_saved)
     assert outdated_for_good(RunState((behind, finished), first_done=100.0)) == outdated
 
 

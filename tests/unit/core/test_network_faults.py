@@ -37,7 +37,7 @@ def failed_test(t):
 def test_wait_for_a_timeout_is_no_training(seconds, has_trained):
     state = fold(job(TIMEOUT, seconds))
     assert state.replicas[0].ever_joined == has_trained
-    assert network_faults.needs_test(state.replicas[0], state) != has_trained
+    assert network_faults.needs_test(state.replicas[0], state)
 
 
 def test_stuck_starts_are_one_outage():

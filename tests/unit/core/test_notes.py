@@ -13,8 +13,10 @@ STORED = {
     Topic.REGROUP: (notes.regroup("x"), {"text": "x", "regroup": True}),
     Topic.LEFT_OUT: (
         notes.left_out("x", 5.0, 7),
-        {"text": "x: no progress for 5 s", "age": 5.0, "awaited": 7, "left_out": True, "early": False},
+        {"text": "x: no progress for 5 s", "age": 5.0, "awaited": 7, "left_out": True},
     ),
+    Topic.QUORUM_HELD: (notes.quorum_held("x", 2), {"text": "x", "placeholders": 2}),
+    Topic.REPEATS: (notes.repeats("x", 3), {"text": "x", "repeats": 3}),
     Topic.WOKEN: (notes.woken("x"), {"text": "x", "awaited": None}),
     Topic.BAD_LOSS: (notes.bad_loss("x"), {"text": "x", "bad_loss": True}),
     Topic.VOTES_FAILING: (notes.votes_failing("x", 5.0), {"text": "x", "failed_votes": True, "age": 5.0}),

@@ -57,6 +57,7 @@ class FakeRun:
         self.paths.create()
         self.attempt = 0
         self.jobs = 0
+        self.ranks = 2
         self.phases = []
         self.script = folder / "train.py"
         self.script.write_text("loss = os.environ.get('LOSS')")
@@ -115,6 +116,7 @@ class FakeRun:
             data={"the number of training examples": "100", "the training data": data},
             inputs=[*processes.describe_arguments(sys.argv), *processes.describe_variables(sys.argv[0])],
             dates=digest(name, sys.argv),
+            ranks=self.ranks,
             weights=weights,
             ids=volatile.hexadecimal_ids(name),
             aliases=[claiming.digest_name(alias) for alias in volatile.without_job_id(name)],

@@ -258,7 +258,7 @@ def test_member_id_and_timeouts_are_reported(make, peer) -> None:
     assert make.reports == [
         ("member", {"id": "replica_0:aaaa", "timeouts": {
             "timeout": 90.0, "quorum_timeout": 600.0, "connect_timeout": 10.0, "process_group": 7.0,
-        }}),
+        }, "min_replica_size": 1}),
     ]  # fmt: skip
 
 

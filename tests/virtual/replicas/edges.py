@@ -20,7 +20,7 @@ from torchft.checkpointing import _rwlock
 
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.node.interfaces import usable_interfaces
-from slurm_ft.train.patches import torch_internals
+from slurm_ft.train.patches import exits, torch_internals
 from slurm_ft.train.patches.torchft_bases import ManagerBase
 from slurm_ft.train.replicas import gloo, nccl, survivors, watching
 from slurm_ft.train.replicas.healing import barrier
@@ -115,6 +115,7 @@ def _process(training):
 
     return [
         (threading, "local", stdlib.Local),
+        (exits, "before_direct_exit", nothing),
         (uuid, "uuid5", lambda namespace, seed: seed.rpartition("#")[2]),  # the node, without the random run folder
         (torch.multiprocessing, "_set_thread_name", nothing),
         (torch.profiler.record_function, "__enter__", nothing),

@@ -2,7 +2,6 @@
 
 from slurm_ft.core import saves
 from slurm_ft.core.events import Kind
-from slurm_ft.core.run_end import FIRST_UNFINISHED
 from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.train.replicas import fencing
 from tests.virtual.kernel import UNIX_TIME
@@ -56,10 +55,16 @@ def outage_timeout(judge, older, newer):
 
 
 def own_writer_repeats(judge, older, newer):
-    """The holders of a script with its own Manager have left the training, so replica 0 cannot heal from them."""
+    """The holders of a script with its own Manager have left the training, so replica 0 cannot heal from them. If one
+    of them has written the model, only the last step may be repeated."""
     script = judge.training.script
     has_left = any(witness.has_left for witness in older.witnesses)
-    return script.has_own_manager and older.state.step == script.steps and has_left
+    is_bounded = judge.training.model is None or _is_retry_of_last_step(older, newer)
+    return script.has_own_manager and older.state.step == script.steps and has_left and is_bounded
+
+
+def _is_retry_of_last_step(older, newer):
+    return newer.state.step == older.state.step and _is_retry(older, newer)
 
 
 def loaded_from_disk(judge, older, newer):
@@ -89,7 +94,7 @@ def no_writer_left(judge, *_):
     if not failed or len(failed) > saves.MAX_REPEATS or judge.training.script.has_own_manager:
         return bool(failed)
     holders = (each for each in judge.attempts.values() if each.state.includes(failed[-1].state))
-    return all(each in failed or each.was_killed or _failure_of(judge, each) for each in holders)
+    return all(each in failed or each.was_killed or failure_of(judge, each) for each in holders)
 
 
 def trained_after_stop(judge, holder, lost_steps):
@@ -122,7 +127,7 @@ def cut_off_by_stop(judge, holder, lost_steps):
 
 def committed_as_link_failed(judge, holder, lost_steps):
     """An all-reduce has finished only behind the link that has failed. The others repeat that one step."""
-    failure = _failure_of(judge, holder)
+    failure = failure_of(judge, holder)
     return lost_steps <= 1 and failure is not None and bool(failure.data.get("link"))
 
 
@@ -135,22 +140,6 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
 )
-
-# A replica crashes without a fault of its own.
-
-
-def no_quorum_left(judge, attempt):
-    """A script with its own Manager has missed the last quorum, and too few replicas are left for another. Its request
-    times out, as under plain torchft."""
-    script = judge.training.script
-    finished = [each for each in judge.attempts.values() if each.has_finished and each.ended_at < attempt.ended_at]
-    are_too_few = script.replicas - len(finished) < script.min_replicas
-    failure = _failure_of(judge, attempt)
-    has_timed_out = failure is not None and "Timeout expired" in failure.data.get("traceback", "")
-    return script.has_own_manager and are_too_few and has_timed_out and attempt.state.step == script.steps - 1
-
-
-CRASH = (no_quorum_left,)
 
 # A complete final model is replaced by another.
 
@@ -167,32 +156,6 @@ def model_unreported(judge, model, other):
 
 
 REPLACED_MODEL = (model_unreported,)
-
-# The run exits with code 0, and has no final model.
-
-
-def own_writer_lost(judge):
-    """A script leaves its result to replica 0 without telling slurm-ft, and that replica has failed or fallen behind.
-
-    It does not cover a replica 0 that was only held back in a majority, or kept from repeating the last step.
-    """
-    script = judge.training.script
-    writer = [attempt for attempt in judge.attempts.values() if attempt.replica == 0][-1:]
-    has_warned = FIRST_UNFINISHED in judge.cluster.events(Kind.RUN_ENDED)[0].data["why"]
-    is_noticed = has_warned or judge.training.code != 0
-    return script.has_own_manager and is_noticed and not any(_was_only_refused(judge, attempt) for attempt in writer)
-
-
-def _was_only_refused(judge, attempt):
-    script = judge.training.script
-    managers = [witness.manager for witness in attempt.witnesses]
-    manager = next((each for each in managers if each.is_outdated), managers[0])
-    is_majority = 2 * len(manager.members) > script.replicas
-    has_missed_last_step = attempt.state in attempt.committed_at and attempt.state.step == script.steps - 1
-    return manager.is_outdated and (is_majority or has_missed_last_step) and not _failure_of(judge, attempt)
-
-
-NO_MODEL = (own_writer_lost,)
 
 # The run fails, although it has enough nodes and its writes succeed.
 
@@ -230,7 +193,7 @@ def _has_failed_by_fault(judge, attempt):
     silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
     has_struck = any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
     has_struck = has_struck or has_hung(judge, attempt)
-    failure = _failure_of(judge, attempt)
+    failure = failure_of(judge, attempt)
     if not has_struck or failure is None or not (failure.kind is Kind.AGENT_LOST or failure.data.get("hung")):
         return False
     at = failure.t - UNIX_TIME
@@ -248,7 +211,7 @@ def has_hung(judge, attempt):
     return any(not delay.phase and delay.seconds > judge.cluster.spec.policy.hang_after for delay in delays)
 
 
-def _failure_of(judge, attempt):
+def failure_of(judge, attempt):
     """Returns the event with which the controller has given the attempt up, or None."""
     events = judge.cluster.events
     started = events(Kind.RANKS_STARTED, attempt.replica, attempt=attempt.number)[:1]

@@ -5,6 +5,9 @@ from functools import partial
 from itertools import pairwise
 
 from slurm_ft.core.events import Kind
+from slurm_ft.core.results import NO_RESULT
+from slurm_ft.core.run_end import FIRST_UNFINISHED
+from slurm_ft.core.transitions import EXIT_SIGTERM
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from tests.virtual.replicas import exemptions
 from tests.virtual.replicas.history import UNTRAINED, Attempt
@@ -15,6 +18,8 @@ LINK_STALL = 180.0
 """Two minutes, and two more setups if the link fails when only some members have finished an all-reduce."""
 MAX_STALL = 400.0
 """Seconds within which a run commits again or ends. It exceeds ten hang timeouts, which a lone replica gets."""
+AWAITED = 20.0
+"""Seconds for which peers wait for the copy of a checkpoint, and for the skew after a shared pause."""
 
 
 class Judge:
@@ -124,7 +129,7 @@ class Judge:
 
     def check_progress(self):
         stalled = self._kernel.now - max(self.committed_at.values())
-        assert stalled < MAX_STALL, "the run neither commits nor ends"
+        assert stalled < MAX_STALL + self.training.script.longest_pause, "the run neither commits nor ends"
 
     def _check_bystanders(self):
         """A single kill makes no other replica crash, and neither does a delay."""
@@ -135,8 +140,47 @@ class Judge:
             has_crashed = any(process.code == 1 for process in attempt.processes)
             was_struck = not self._killed.isdisjoint(attempt.processes)
             was_struck = was_struck or exemptions.has_hung(self, attempt)
-            if has_trained and has_crashed and not was_struck:
-                self._require_exemption(f"{attempt} crashes without a fault of its own", exemptions.CRASH, attempt)
+            is_planned = self.training.script.export_fails and attempt.replica == 0
+            assert not (has_trained and has_crashed) or was_struck or is_planned, f"{attempt} crashes without a fault"
+
+    def _check_healthy_run(self, code):
+        """Pauses and slow copies restart no replica. Within the promised limits, they cost no heal and no batch."""
+        script = self.training.script
+        if not script.is_healthy or self.faults:
+            return
+        events = self.cluster.events
+        assert not events(Kind.RANK_FAILED), f"a healthy run has a failure: {events(Kind.RANK_FAILED)[0].data}"
+        unannounced = [delay.seconds for delay in script.delays if not delay.phase] or [0.0]
+        copy_seconds = script.write_seconds if script.save_every else 0.0
+        if max(unannounced) - min(unannounced) + copy_seconds > AWAITED:
+            return
+        assert code == 0, f"a healthy run exits with {code}"
+        complete = [state.step for state in self.committed_at if len(_members(state)) == script.replicas]
+        assert complete == list(range(complete[0], script.steps + 1)), f"only steps {complete} have all replicas"
+        heals = [event for event in events(Kind.PHASE, source="peer") if event.data["source_step"] >= complete[0]]
+        failed = [event for event in events(Kind.COMMIT, committed=False) if event.data["step"] >= complete[0]]
+        assert not heals and not failed, f"a healthy run has a heal or a failed vote: {(heals + failed)[0]}"
+        assert script.has_own_manager or self.training.exported, "replica 0 of a healthy run has no export"
+
+    def _check_export(self, final):
+        """In a successful run, replica 0 has exported the final model, or the last line says that it has not."""
+        exported = self.training.exported
+        if exported is None:
+            assert self.faults or self.training.script.delays, "replica 0 has not reached its export"
+            assert FIRST_UNFINISHED in self._last_line, "the run does not say that the export is missing"
+        else:
+            assert exported == final, f"replica 0 has exported {exported}, but the final model is that of {final}"
+
+    def _check_repetition(self, final):
+        """The last line says so if the result is not what the first replica to finish has held."""
+        finished = [attempt for attempt in self.attempts.values() if attempt.has_finished]
+        first = min(finished, key=lambda attempt: attempt.ended_at)
+        if first.state != final and "own_writer_repeats" in self.exempted:
+            assert "again, without the peers" in self._last_line, "the run does not say that steps were repeated"
+
+    @property
+    def _last_line(self):
+        return self.cluster.events(Kind.RUN_ENDED)[0].data["why"]
 
     def _check_wait_for_hang(self):
         """Without other faults, replicas that suffice for a quorum go on long before a stalled one is restarted."""
@@ -152,7 +196,8 @@ class Judge:
         if have_trained and len(holders - stalled) >= script.min_replicas:
             times = sorted(at for state, at in self.committed_at.items() if state.step >= step)
             stall = max(later - earlier for earlier, later in pairwise(times[:4]))
-            assert stall < script.min_wait + HANG_MARGIN, f"a stalled replica has stopped the others for {stall:.0f} s"
+            limit = len(stalled) * script.min_wait + HANG_MARGIN  # one may stall after the other
+            assert stall < limit, f"a stalled replica has stopped the others for {stall:.0f} s"
 
     def _check_silent_link(self, code):
         """With the default timeouts, one silent link costs only its own node, and stops the others only briefly."""
@@ -161,7 +206,8 @@ class Judge:
         has_enough = script.replicas > max(2, script.min_replicas)
         if script.default_timeouts and is_only_fault and has_enough and not script.connect_seconds:
             blamed = {event.data["host"] for event in self.cluster.events(Kind.RANK_FAILED, link=True)}
-            assert blamed <= {self.faults[0].host} and code == 0, f"the run blames {blamed}, and exits with {code}"
+            assert blamed <= {self.faults[0].host}, f"the run blames {blamed}"
+            assert code == 0 or NO_RESULT in self._last_line, f"the run exits with {code}"
             assert max(self.stalls()) < LINK_STALL, f"a silent link has stopped the run for {max(self.stalls()):.0f} s"
 
     def stalls(self):
@@ -172,17 +218,20 @@ class Judge:
         self._check_silent_link(code)
         self._check_wait_for_hang()
         self._check_bystanders()
+        self._check_healthy_run(code)
         for attempt, lost_steps in self._dropped:
             if attempt.was_killed or self._has_lost_to_rival(attempt.state):  # a kill may follow its first exit
                 continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
             self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
-        final = self.training.disk.get(self.training.final_path)
-        has_finished = any(attempt.has_finished for attempt in self.attempts.values())
-        if final is None and (code == 0 or (has_finished and not self._explains(code))):
-            self._require_exemption("the training has finished without a final model", exemptions.NO_MODEL)
-        elif code == 0:
+        final = self.training.model
+        if code == 0:
+            assert final is not None, "the run exits with code 0, and has no final model"
             assert final.step == self.training.script.steps, f"the final model is that of {final}"
+            if self.training.script.has_own_manager:
+                self._check_repetition(final)
+            else:
+                self._check_export(final)
         elif not self._explains(code):
             violation = f"the run fails: {self.cluster.events(Kind.RUN_ENDED)[0].data}"
             self._require_exemption(violation, exemptions.FAILED_RUN)
@@ -196,8 +245,27 @@ class Judge:
         """Returns whether the faults are a reason for this exit code."""
         kinds = {fault.kind for fault in self.faults}
         has_dead_link = any("link" in kind for kind in kinds)
-        if exemptions.no_writer_left(self) or "stop" in kinds:
+        if (
+            self.training.script.has_own_fault
+            or exemptions.no_writer_left(self)
+            or ("stop" in kinds and code == EXIT_SIGTERM)
+        ):
             return True
+        if NO_RESULT in self._last_line:
+            return self._has_lost_own_writer()
         if code == EXIT_TRY_AGAIN:
             return has_dead_link or not kinds.isdisjoint({"kill node", "freeze node", "cut", "time-limit"})
-        return has_dead_link and "the replicas cannot communicate" in self.cluster.events(Kind.RUN_ENDED)[0].data["why"]
+        return has_dead_link and "the replicas cannot communicate" in self._last_line
+
+    def _has_lost_own_writer(self):
+        """Returns whether the script writes its own result, and its writer has failed or can get no quorum."""
+        script = self.training.script
+        attempts = [each for each in self.attempts.values() if each.replica == 0]
+        has_failed = any(each.was_killed or exemptions.failure_of(self, each) for each in attempts)
+        has_never_trained = not any(each.committed_at for each in attempts)
+        needs_peers = max(script.min_replicas, script.min_replica_size) > 1
+        return script.has_own_manager and (has_failed or has_never_trained or needs_peers)
+
+
+def _members(state):
+    return state.quorum.requests if state.quorum else ()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.controller.lighthouse import quorum_ids, server
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
+from slurm_ft.controller.lighthouse.placeholders import Placeholders
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.train.replicas.fencing import step_of
 from slurm_ft.train.replicas.lighthouse import LighthouseStatus
@@ -53,7 +55,9 @@ class Lighthouse:
         least = options.join_timeout_ms / 1000
         estimate = JoinTimeout(least, max(least, options.most_join_timeout_ms / 1000))
         log = Follower(options.events, 0)
-        estimate.read(log)
+        placeholders = Placeholders(options.heartbeat_timeout_ms / 1000)
+        read_log = partial(server._read, log, estimate, placeholders)
+        read_log()
         self._join_timeout = estimate.seconds
         self._heartbeat_timeout = options.heartbeat_timeout_ms / 1000
         self._min_replicas = 1 if estimate.lowered else options.min_replicas
@@ -63,7 +67,15 @@ class Lighthouse:
             self.heartbeats[DUMMY] = self._kernel.now
         by_address[self.address] = self
         write_atomic(options.address_file, self.address)
-        server._exit_when_outdated(log, estimate, self._join_timeout, options.address_file)
+        self._send_heartbeats(placeholders)
+        server._exit_when_outdated(read_log, estimate, self._join_timeout, options.address_file)
+
+    def _send_heartbeats(self, placeholders):
+        """Stands in for the thread of `Placeholders.run`, whose wakeups would cost real time."""
+        if runs(self.process):
+            self.heartbeats.update(dict.fromkeys(placeholders.names(self._kernel.now), self._kernel.now))
+        if self.process.alive:
+            self._kernel.after(HEARTBEAT_INTERVAL, partial(self._send_heartbeats, placeholders))
 
     def register(self, request):
         """A request stays until the next quorum, also if its sender dies."""

@@ -41,6 +41,8 @@ class Loop:
         self._is_compiled = False
         self.manager = self.connect()
         self.witness.watch(self.manager)
+        if (self.info.replica, self.info.attempt) in self.script.own_errors and self.info.rank == self.script.nodes - 1:
+            self._run_out_of_memory()
         on_save(self.save, every=self.script.save_every or "")
 
     def create_manager(self, kind, optimizer, **options):
@@ -56,7 +58,7 @@ class Loop:
             pg=group(limits["process_group"]),
             load_state_dict=load,
             state_dict=lambda: {"model": self.model.state_dict(), "optimizer": optimizer.state_dict()},
-            min_replica_size=self.info.min_replicas,
+            min_replica_size=self.script.min_replica_size or self.info.min_replicas,
             replica_id=f"replica_{self.info.replica}",
             checkpoint_transport=PeerTransport(limits["timeout"], this_process().host) if kind is SyncManager else None,
             **options,
@@ -64,6 +66,15 @@ class Loop:
         if kind is SyncManager:
             self._attach(manager)
         return manager
+
+    def _run_out_of_memory(self):
+        def allreduce(*arguments, real=self.manager.allreduce, **options):
+            if self.manager.current_step() >= 3:
+                self.manager.wait_quorum()
+                self.manager.report_error(RuntimeError("HIP error: out of memory"))
+            return real(*arguments, **options)
+
+        self.manager.allreduce = allreduce
 
     def _attach(self, manager):
         manager.replica = self.info.replica
@@ -105,6 +116,8 @@ class Loop:
         self.witness.has_left = True
         if self.info.replica == 0:
             self.write(self.training.final_path)
+        elif self.script.peers_write:
+            self.write(f"{self.training.final_path}-{self.info.replica}")
 
     def shared_weights(self):
         return self.weights()
@@ -158,6 +171,8 @@ class OptimizerLoop(Loop):
 
     def finish(self):
         self._replicated.save(self.training.final_path, final=True)
+        if self.info.replica == 0 and self.script.export_fails:
+            raise FileNotFoundError("no folder for the export")
         if self.info.replica == 0:
             self.training.exported = self.witness.state
 

@@ -17,12 +17,14 @@ from typing import NamedTuple
 
 from tests.virtual.faults import Strike
 from tests.virtual.replicas.faults import Faults
+from tests.virtual.replicas.judge import AWAITED
 from tests.virtual.replicas.loops import LOOPS
-from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script, replicating
+from tests.virtual.replicas.training import FOR_GOOD, OUTAGE_TIMEOUT, Delay, Script, replicating
 
-FOR_GOOD = 1e6
 HANG_PERIOD = 7
 LINK_PERIOD = 17
+HEALTHY_PERIOD = 6
+LONGEST_PAUSE = 1200.0
 WEIGHTS = {
     "kill rank": 8,
     "kill peers": 4,
@@ -57,6 +59,8 @@ def draw(seed):
         compile_seconds=rng.choice([0.0, 0.0, 2.0]),
         transfer_latency=rng.choice([0.0, 0.02, 0.15]),
     )
+    other = random.Random(f"ending {seed}")
+    script = replace(script, peers_write=other.random() < 0.4, has_short_join=other.random() < 0.6)
     if script.has_intervals:
         script = replace(script, fragments=rng.choice([1, 1, 2]), delay=rng.choice([0, 0, 1]))
     if rng.random() < 0.4:
@@ -110,6 +114,30 @@ def with_silent_link(seed, plan):
     host = f"node{rng.randrange(replicas * script.nodes)}"
     seconds = rng.choice([FOR_GOOD, rng.uniform(50.0, 130.0)])
     return Plan(script, [Strike("link-silent", anchor, rng.randrange(20), host, seconds)])
+
+
+def without_faults(seed, plan):
+    """Returns a training with the default timeouts, in which replicas pause together, evaluate, or save slowly."""
+    rng = random.Random(f"healthy {seed}")
+    steps = rng.choice([9, 12, 24])
+    script = replace(plan.script, steps=steps, default_timeouts=True, is_healthy=True, save_every=0, delays=())
+    script = replace(script, counts_updates=True, reports_total=rng.random() < 0.5)
+    step = rng.choice([rng.randint(4, steps), steps - 1, steps])
+    replicas = range(script.replicas)
+    pause = rng.choice([rng.uniform(0.0, 60.0), rng.uniform(280.0, 400.0), rng.uniform(0.0, LONGEST_PAUSE)])
+    lag = rng.choice([AWAITED, AWAITED, rng.uniform(AWAITED, 280.0)])
+    kind = rng.choice(["shared", "announced", "copy"])
+    if kind == "copy":
+        return Plan(replace(script, save_every=rng.choice([5, steps - 1]), write_seconds=lag), [])
+    if kind == "shared":
+        in_passes = rng.random() < 0.3 and step < steps
+        skews = [0.0, lag, *(rng.uniform(0.0, lag) for _ in replicas[2:])]
+        rng.shuffle(skews)
+        delays = [Delay(each, step, round(pause) + skews[each], in_passes=in_passes) for each in replicas]
+    else:
+        evaluating = rng.choice([[0], rng.sample(replicas, rng.randint(1, script.replicas))])
+        delays = [Delay(each, step, pause * rng.choice([1.0, rng.random()]), "eval") for each in evaluating]
+    return Plan(replace(script, delays=tuple(delays)), [])
 
 
 def draw_faults(seed):
@@ -195,6 +223,8 @@ def main():
             plan = with_hangs(seed, plan)
         elif seed % LINK_PERIOD == 0:
             plan = with_silent_link(seed, plan)
+        elif seed % HEALTHY_PERIOD == 0:
+            plan = without_faults(seed, plan)
         else:
             plan = with_bad_mount(seed, plan)
         if options.story:

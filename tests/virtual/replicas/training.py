@@ -17,8 +17,9 @@ from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft import env
 from slurm_ft.controller.detect.quorum_waits import MIN_WAIT
-from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.core.spec import Lighthouse, Policy, ReplicaSpec, RunSpec
 from slurm_ft.train import hooks
+from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.drafts import Draft
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.write_progress import watched
@@ -38,6 +39,7 @@ from tests.virtual.sockets import Socket
 from tests.virtual.state_edges import Hardware, state_edges
 from tests.virtual.variables import Variables
 
+FOR_GOOD = 1e6
 HANG_AFTER = 25.0
 OUTAGE_TIMEOUT = 30.0
 CHUNK_SECONDS = 5.0
@@ -81,11 +83,17 @@ class Script:
         heals_over_link: Whether a dead link also breaks state transfers.
         reports_failed_steps: Whether the script calls `report`, and so may save, after a step that has not committed.
         default_timeouts: Whether the run has the product's timeouts, and not the short ones that save real time.
+        has_short_join: Whether those include the join timeout. Only the default waits for an evaluation.
         connect_seconds: What the setup of each process group between replicas takes.
         min_wait: The least time for which a quorum waits for a stalled replica.
         counts_updates: Whether the agents learn of DiLoCo's inner steps.
         reports_total: Whether the script says at which step it ends.
         save_within: A fixed time for the checkpoint of a stop, or 0 for the default.
+        is_healthy: Whether all delays are announced, or shared by all replicas, so that none of them is a hang.
+        peers_write: Whether the other replicas of a script with its own Manager also save their weights at the end.
+        export_fails: Whether replica 0 raises an error after its final save.
+        own_errors: The attempts, as (replica, attempt), that run out of memory in each sync step from the fourth on.
+        min_replica_size: That of a script with its own Manager, or 0 for the run's `min_replicas`.
         broken_mounts: The replicas that can write only the final model.
     """
 
@@ -108,18 +116,33 @@ class Script:
     reports_failed_steps: bool = False
     hang_after: float = HANG_AFTER
     default_timeouts: bool = False
+    has_short_join: bool = True
     connect_seconds: float = 0.0
     min_wait: float = MIN_WAIT
     counts_updates: bool = False
     reports_total: bool = False
     save_within: float = 0.0
+    is_healthy: bool = False
+    peers_write: bool = False
+    export_fails: bool = False
+    own_errors: tuple[tuple[int, int], ...] = ()
+    min_replica_size: int = 0
     broken_mounts: tuple[int, ...] = ()
     delays: tuple[Delay, ...] = ()
 
     @property
     def has_own_manager(self):
-        """Whether replica 0 writes the result itself, and reports nothing of it."""
+        """Whether the script writes the result itself, and reports nothing of it."""
         return self.loop != "optimizer"
+
+    @property
+    def longest_pause(self):
+        """The seconds of the longest delay that ends."""
+        return max((delay.seconds for delay in self.delays if delay.seconds < FOR_GOOD), default=0.0)
+
+    @property
+    def has_own_fault(self):
+        return self.export_fails or bool(self.own_errors) or self.min_replica_size > self.replicas
 
     @property
     def has_intervals(self):
@@ -134,6 +157,7 @@ class Script:
             reconnect_timeout=20.0,
             launch_timeout=60.0,
             orphan_timeout=200.0,
+            lighthouse=Lighthouse(join_timeout_ms=5000) if self.has_short_join else Lighthouse(),
         )
         if self.default_timeouts:
             policy = Policy(min_replicas=self.min_replicas)
@@ -181,6 +205,12 @@ class Training:
         if key not in self._groups:
             self._groups[key] = Ranks(self.cluster.network, self.script.is_gloo)
         return self._groups[key]
+
+    @property
+    def model(self):
+        """The state of the final model, or None. With an own Manager, any save after the last step may stand in."""
+        copies = (state for state in self.disk.values() if state.step == self.script.steps)
+        return self.disk.get(self.final_path) or (next(copies, None) if self.script.has_own_manager else None)
 
     def folder_of(self, step):
         return str(self._folder / f"step-{step}")
@@ -254,7 +284,7 @@ class Training:
 
         Returns False if a peer has taken over. A script with its own Manager uses no draft, and shows no progress.
         """
-        what = "the final model" if folder == self.final_path else "a checkpoint"
+        what = "the final model" if folder.startswith(self.final_path) else "a checkpoint"
         ranks = witness.ranks
         states, shards = zip(*ranks.gather((witness.state, shard)), strict=True)
         witness.require(len(set(states)) == 1, f"writes {what} of different states: {states}")
@@ -263,6 +293,8 @@ class Training:
         has_draft = ranks.rank() == 0 and not self.script.has_own_manager
         if has_draft:
             draft.path.mkdir(parents=True)
+        if self.script.has_own_manager:
+            observer.before_save.emit(folder, None)
         is_broken = self._write_shard(what)
         is_broken |= replica_of(this_process()) in self.script.broken_mounts and folder != self.final_path
         if any(ranks.gather(is_broken)):

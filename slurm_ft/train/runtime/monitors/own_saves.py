@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 
 from slurm_ft.train.patches import observer
 
-TORCH_SUFFIXES = frozenset({".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp"})
+SHARD_SUFFIX = ".distcp"
+"""torch.distributed.checkpoint gives it to its files."""
+TORCH_SUFFIXES = frozenset({".pt", ".pth", ".ckpt", ".bin", ".safetensors", SHARD_SUFFIX})
 OTHER_SUFFIXES = frozenset({".pkl", ".pickle", ".npz", ".msgpack"})
 """No hook sees these being loaded, so reading one counts as loading it."""
 MAX_DEPTH = 4
@@ -117,13 +119,14 @@ def _has_optimizer(value: Any, depth: int = MAX_DEPTH) -> bool:
     return _is_optimizer(value) or (depth > 0 and any(_has_optimizer(item, depth - 1) for item in _items(value)))
 
 
-def _content_of(saved: Any) -> Content:
+def content_of(saved: Any) -> Content:
     if saved is None:  # safetensors
         return Content.WEIGHTS
     if _has_optimizer(saved):
         return Content.PART if _is_optimizer(saved) else Content.STATE
     groups = [group for optimizer in list(observer.counter.optimizers.values()) for group in optimizer.param_groups]
-    trained = sum(weight.numel() for group in groups for weight in group["params"])
+    sizes = {id(weight): weight.numel() for group in groups for weight in group["params"]}  # optimizers may share them
+    trained = sum(sizes.values())
     has_names = isinstance(saved, (Mapping, sys.modules["torch"].nn.Module))
     return Content.WEIGHTS if has_names and 2 * count_elements(saved) >= trained else Content.OTHER
 
@@ -172,12 +175,12 @@ class SaveWatcher:
     def before_save(self, file: Any, saved: Any) -> None:
         with contextlib.suppress(Exception):  # the object may be of any kind
             if path := observer.path_of(file):
-                self._add(path, _content_of(saved))
+                self._add(path, content_of(saved))
             else:
-                self._buffered = max(self._buffered, _content_of(saved))
+                self._buffered = max(self._buffered, content_of(saved))
 
     def before_write(self, path: str, flags: int) -> None:
-        if path.endswith(".distcp"):
+        if path.endswith(SHARD_SUFFIX):
             self._add(path, Content.PART)
         elif self._buffered and is_checkpoint_name(path):
             self._add(path, self._buffered)

@@ -81,6 +81,7 @@ class Donor:
         self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
         self._read_at: dict[str, float] = {}
         self.on_query: Callable[[dict[str, Any]], dict[str, Any]] = lambda _: {}
+        self._failed_quorum: int | None = None
         self._unauthenticated = 0
         self._closed = False
         family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
@@ -108,6 +109,12 @@ class Donor:
                 self._changed.wait(max(oldest.active_at + self._stall - time.monotonic(), 0.1))
         if served is not None:
             served.close()
+
+    def refuse(self, quorum_id: int | None) -> None:
+        """Refuses the receivers of a quorum whose sync step has failed here. They would wait for a state in vain."""
+        with self._changed:
+            self._failed_quorum = quorum_id
+            self._changed.notify_all()
 
     def _readers_of(self, offer: str) -> list[wire.Connection]:
         return [connection for connection, name in self._readers.items() if name == offer]
@@ -192,7 +199,8 @@ class Donor:
             seconds = float(request["seconds"])
         except (KeyError, TypeError, ValueError):
             raise PeerRefused(f"malformed request: {str(request)[:100]}") from None
-        served = self._wait_for_state(connection, str(request.get("offer", "")), step, min(seconds, self._timeout))
+        offer = str(request.get("offer", ""))
+        served = self._wait_for_state(connection, offer, step, min(seconds, self._timeout), request.get("quorum"))
         if not isinstance(served, ServedState):
             connection.send_message({"ok": False, "why": served})
             return
@@ -207,11 +215,15 @@ class Donor:
                 self._read_at[self._readers.pop(connection)] = time.monotonic()
                 self._changed.notify_all()
 
-    def _wait_for_state(self, connection: wire.Connection, offer: str, step: int, seconds: float) -> ServedState | str:
+    def _wait_for_state(
+        self, connection: wire.Connection, offer: str, step: int, seconds: float, quorum_id: int | None
+    ) -> ServedState | str:
         """Waits up to `seconds` for the state of `step`. Returns the state, or an error message."""
         deadline = time.monotonic() + seconds
         with self._changed:
             while (served := self._offers.get(offer) if offer else self._served) is None:
+                if quorum_id is not None and quorum_id == self._failed_quorum:
+                    return f"sync step {step} has failed in the donor"
                 remaining = deadline - time.monotonic()
                 if self._closed or remaining <= 0:
                     return f"the donor did not reach sync step {step} in time"

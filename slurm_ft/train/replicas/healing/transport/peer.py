@@ -79,6 +79,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             read or written in place.
         before_receive: A function that the next `recv_checkpoint` calls first.
         is_aborted: A function that returns whether the quorum has failed, which ends the wait for a donor's state.
+        quorum_id: A function that returns the ID of the current quorum, or None.
         overlap: Seconds for which the peers compute after a quorum, before they wait for this rank's transfer.
 
     Raises:
@@ -121,6 +122,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.pickles_state = False
         self.before_receive: Callable[[], None] | None = None
         self.is_aborted: Callable[[], bool] = lambda: False
+        self.quorum_id: Callable[[], int | None] = lambda: None
         self.overlap = 0.0
         self._running: Fetch | None = None
         self._totals = _Totals()
@@ -166,6 +168,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         """Stops serving the state, and waits until no peer is reading it."""
         self._donor.disallow()
 
+    def on_failed_vote(self) -> None:
+        """Refuses the receivers of the current quorum that have not connected yet."""
+        self._donor.refuse(self.quorum_id())
+
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
         """Fetches a state from a donor.
 
@@ -189,7 +195,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         if first is not None:
             first()
         own = self.into() if self.into is not None and not self.pickles_state else None
-        request = {"step": step, "shared": self.has_local_state}
+        request = {"step": step, "shared": self.has_local_state, "quorum": self.quorum_id()}
         received = self._fetch_into([metadata], request, timeout.total_seconds(), own)
         self.torn = False
         self.asked_while_torn = False

@@ -1,0 +1,56 @@
+"""Tells the controller if a torchft script has saved weights after its last commit (core/results.py).
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from typing import Any
+
+from slurm_ft.train.patches import exits, observer
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors.own_saves import SHARD_SUFFIX, Content, content_of
+from slurm_ft.train.runtime.stopping import ending
+
+
+class FinalWeights:
+    """Sees saves by torch.save, safetensors and torch.distributed.checkpoint, from the first commit on.
+
+    Only the thread that commits counts, because another may still be writing the weights of an earlier step. The report
+    waits until the program has succeeded, and so has completed its save.
+    """
+
+    def __init__(self, channel: progress.Channel) -> None:
+        self._channel = channel
+        self._training_thread: int | None = None
+        self._are_saved = False
+
+    def watch(self) -> None:
+        progress.step_committed.subscribe(self._on_commit)
+
+    def _on_commit(self) -> None:
+        if self._training_thread is None:
+            observer.before_save.subscribe(self._before_save)
+            observer.before_write.subscribe(self._before_write)
+            ending.succeeded.subscribe(self._report)
+            exits.before_direct_exit(self._report)
+        self._training_thread = threading.get_ident()
+        self._are_saved = False
+
+    def _before_save(self, file: Any, saved: Any) -> None:
+        if self._are_saved or threading.get_ident() != self._training_thread:
+            return
+        with contextlib.suppress(Exception):  # the object may be of any kind
+            is_file = observer.path_of(file) is not None
+            self._are_saved = is_file and content_of(saved) in (Content.WEIGHTS, Content.STATE)
+
+    def _before_write(self, path: str, flags: int) -> None:
+        if path.endswith(SHARD_SUFFIX) and threading.get_ident() == self._training_thread:
+            self._are_saved = True
+
+    def _report(self) -> None:
+        if self._are_saved:
+            self._channel.send("weights_saved")
+            self._channel.flush()

@@ -1,0 +1,133 @@
+"""A pause is no failure. With the default timeouts, judge.py checks that no run restarts or heals needlessly."""
+
+from dataclasses import replace
+
+import pytest
+
+pytest.importorskip("torchft")
+
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Lighthouse
+from tests.virtual import faults
+from tests.virtual.cluster import seed_offset
+from tests.virtual.faults import Strike
+from tests.virtual.replicas.search import FOR_GOOD, HEALTHY_PERIOD, Plan, draw, play, without_faults
+from tests.virtual.replicas.training import Delay, Script
+
+SCRIPT = Script(steps=18, step_seconds=0.5, default_timeouts=True, counts_updates=True, is_healthy=True)
+STEP = 12
+EVALUATION = Delay(0, STEP, 100.0, "eval")
+STRIKE_AFTER = 40.0
+"""By then the join timeout has expired."""
+
+
+def run(*delays, strikes=(), **options):
+    training = play(1, Plan(replace(SCRIPT, delays=delays, **options), list(strikes)))
+    assert training.faults.injected == [strike.kind for strike in strikes]
+    return training
+
+
+def strike_during_hold(monkeypatch, kind, host=""):
+    monkeypatch.setattr(faults, "MAX_DELAY", STRIKE_AFTER)
+    return [Strike(kind, "is delayed", skips=10**6, host=host)]
+
+
+def with_policy(monkeypatch, **changes):
+    spec = SCRIPT.spec()
+    monkeypatch.setattr(Script, "spec", lambda _: replace(spec, policy=replace(spec.policy, **changes)))
+
+
+def longest_stall(training):
+    return max(training.judge.stalls()[1:])
+
+
+def heals(training):
+    events = training.cluster.events(Kind.PHASE, source="peer")
+    return [event.replica for event in events if event.data["source_step"] >= STEP]
+
+
+@pytest.mark.parametrize("seed", range(0, 3 * HEALTHY_PERIOD, HEALTHY_PERIOD))
+def test_random_pauses(seed):
+    play(seed, without_faults(seed + seed_offset(), draw(seed + seed_offset())))
+
+
+@pytest.mark.parametrize(("loop", "in_passes"), [("optimizer", False), ("titan", True)])
+def test_shared_pause_costs_nothing(loop, in_passes):
+    training = run(*(Delay(each, STEP, 330.0 - 10 * each, in_passes=in_passes) for each in range(3)), loop=loop)
+    assert (training.cluster.attempts(), heals(training)) == ([1, 1, 1], [])
+
+
+@pytest.mark.parametrize(("loop", "in_passes"), [("optimizer", False), ("titan", True)])
+def test_long_skew_after_a_shared_pause_costs_a_heal_but_no_restart(loop, in_passes):
+    delays = (Delay(each, STEP, 420.0 if each == 1 else 300.0, in_passes=in_passes) for each in range(3))
+    training = run(*delays, loop=loop, steps=70, step_seconds=2.0)
+    assert (training.cluster.attempts(), heals(training)) == ([1, 1, 1], [1])
+
+
+def test_hang_in_a_shared_pause_is_timed_from_its_end():
+    delays = Delay(0, STEP, 100.0), Delay(1, STEP, FOR_GOOD)
+    training = run(*delays, replicas=2, min_replicas=2, is_healthy=False)
+    (failure,) = training.cluster.events(Kind.RANK_FAILED)
+    assert failure.replica == 1
+    assert 395 < failure.data["age"] < 410
+
+
+def test_copy_for_a_checkpoint_is_awaited():
+    assert not heals(run(save_every=STEP, write_seconds=20.0))
+
+
+@pytest.mark.parametrize(("loop", "replicas"), [("optimizer", 5), ("diloco", 3)])
+def test_evaluation_is_awaited_in_the_same_process_group(loop, replicas):
+    training = run(EVALUATION, loop=loop, replicas=replicas)
+    assert len({state.quorum.id for state in training.judge.committed_at if state.step >= STEP}) == 1
+    assert training.disk[training.final_path].step == SCRIPT.steps
+
+
+@pytest.mark.parametrize("kind", ["kill controller", "kill lighthouse"])
+def test_evaluation_is_still_awaited_after(kind, monkeypatch):
+    training = run(EVALUATION, strikes=strike_during_hold(monkeypatch, kind))
+    assert not heals(training)
+    assert training.exported
+
+
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_peers_outlast_an_evaluation_that_hangs(replicas):
+    options = {"default_timeouts": False, "has_short_join": False, "is_healthy": False}
+    training = run(EVALUATION._replace(seconds=FOR_GOOD), replicas=replicas, steps=40, **options)
+    (failure,) = training.cluster.events(Kind.RANK_FAILED)
+    assert (failure.replica, round(failure.data["age"], -1)) == (0, 10 * SCRIPT.hang_after)
+    assert longest_stall(training) > 10 * SCRIPT.hang_after
+
+
+@pytest.mark.parametrize("kind", ["kill rank", "kill node"])
+def test_replica_that_dies_in_its_evaluation_is_left_at_once(kind, monkeypatch):
+    training = run(EVALUATION._replace(replica=2), strikes=strike_during_hold(monkeypatch, kind, "node2"))
+    assert STRIKE_AFTER < longest_stall(training) < STRIKE_AFTER + 3
+
+
+def test_hang_after_an_evaluation_is_not_awaited_for_as_long():
+    training = run(EVALUATION, Delay(0, STEP, FOR_GOOD), is_healthy=False)
+    assert 100 < longest_stall(training) < 130
+
+
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_stop_does_not_wait_for_an_evaluation(replicas):
+    training = run(EVALUATION, strikes=[Strike("stop", "is delayed")], replicas=replicas, steps=100)
+    (saved,) = training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
+    assert saved.t - training.cluster.events(Kind.STOP_REQUESTED)[0].t < 10
+
+
+@pytest.mark.parametrize("own", [{"lighthouse": Lighthouse(join_timeout_ms=40_000)}, {"quorum_timeout": 50.0}])
+def test_own_timeout_ends_the_wait_for_an_evaluation(own, monkeypatch):
+    with_policy(monkeypatch, **own)
+    training = run(EVALUATION, is_healthy=False)
+    assert 40 < longest_stall(training) < 50
+    assert not training.cluster.events(Kind.RANK_FAILED)
+
+
+def test_error_in_the_export_of_replica_0_fails_the_run_and_keeps_the_model():
+    training = run(export_fails=True, is_healthy=False)
+    why = training.cluster.events(Kind.RUN_ENDED)[0].data["why"]
+    assert training.code == 1
+    assert "replica 0 failed after the last step" in why and training.final_path in why
+    assert training.disk[training.final_path].step == SCRIPT.steps

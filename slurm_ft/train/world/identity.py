@@ -20,8 +20,8 @@ one name apart. The first row that applies decides:
        settings or these inputs
 
 Row 7 also applies in a chain's next job, if the settings and data are the same and each name has its own job's ID.
-Rows 6 and 7 do not apply to other hyperparameters if the user is known to have changed nothing. Then the script itself
-has chosen them, as a search does for its next trial.
+Rows 6 and 7 do not give an interrupted training other hyperparameters if the user is known to have changed nothing.
+Then the script itself has chosen them, as a search does for its next trial.
 
 A training in doubt starts from the beginning. That repeats work. Trainings that differ only in their code can
 still be confused: see docs/restarts.md#which-training-it-is.
@@ -221,7 +221,7 @@ def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[K
 def _is_next_trial(new: Identity, known: Known) -> bool:
     old = known.identity
     is_given_the_same = known.is_unedited and old.inputs == new.inputs and old.ranks == new.ranks > 0
-    return is_given_the_same and not _has_same_settings(known, new)
+    return is_given_the_same and not known.is_over and not _has_same_settings(known, new)
 
 
 def _has_other_job_id(old: Identity, new: Identity) -> bool:

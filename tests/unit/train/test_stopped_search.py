@@ -29,7 +29,12 @@ def test_next_trial_starts_from_the_beginning_and_the_first_keeps_its_state(run,
 
 @pytest.mark.parametrize(
     "job",
-    [{"command": ("python", "-O", "train.py")}, {"environment": {"A": "1"}}, {"pin_files": False}, {"force": True}],
+    [
+        {"command": ("python", "-O", "train.py")},
+        {"environment": {"A": "1"}},
+        {"pin_files": False},
+        {"force": True},
+    ],
 )
 def test_other_submission_is_an_edit(run, job):
     interrupt_first_trial(run)

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any, cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
-from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN, is_announcement
+from slurm_ft.core.phases import CHECKPOINT, EVAL, STEPLESS_PHASES, TRAIN, is_announcement
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.vote_errors import specificity
 from slurm_ft.util.statistics import median
@@ -378,6 +378,8 @@ class ReportAggregator:
         if state.phase == CHECKPOINT and committed:
             state.phase = TRAIN  # a commit implies this, and the controller assumes the same
             self._update_host_phase(state)
+        elif state.phase == EVAL and committed:  # the script has not reported the end, and peers must not wait for it
+            self._on_phase(state, TRAIN, origin)
         if origin["rank"] != 0:  # all ranks of a replica report the same vote
             return
         can_batch = not retrying and isinstance(packet.get("step"), int)

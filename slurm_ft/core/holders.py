@@ -36,7 +36,7 @@ def newer_holders(proposal: Proposal, peers: Collection[int], state: RunState) -
 
 def repeated_steps(proposal: Proposal, peers: Collection[int], state: RunState) -> int:
     """Returns how many sync steps of peers that have left the training the sender may train again."""
-    gone = (replica for replica in _ahead(proposal, peers, state) if _may_repeat(proposal, replica, state))
+    gone = (replica for replica in _ahead(proposal, peers, state) if replica.has_left or replica.has_finished)
     return max((replica.held_steps - proposal.step for replica in gone), default=0)
 
 

@@ -16,7 +16,7 @@ from slurm_ft.core.state import Replica, RunState, State
 
 NO_RESULT = (
     "replica 0 has not finished with the final weights, and no replica was seen to save them; submit the run again to "
-    "finish it from its last checkpoint, and call saved(final=True) if another replica writes the result"
+    "finish it from its last checkpoint, if any, and call saved(final=True) if another replica writes the result"
 )
 
 
@@ -41,7 +41,10 @@ def missed_steps(replica: Replica, state: RunState) -> int:
 def exists(state: RunState) -> bool:
     """Returns whether the training has one of the first three results."""
     first = state.replicas[0]
-    first_has_final_weights = first.has_finished and missed_steps(first, state) < 1
+    final_steps = max((replica.sync_steps for replica in state.replicas if replica.has_finished), default=0)
+    first_has_final_weights = first.has_finished and (
+        first.held_steps >= final_steps or has_loaded_final_model(first, state)
+    )
     has_saved = any(replica.has_finished and replica.has_saved_weights for replica in state.replicas)
     return bool(state.writes.final_writer) or first_has_final_weights or has_saved
 
@@ -78,4 +81,6 @@ def _why_first_has_failed(state: RunState) -> str:
     if error is None or error.sync_steps <= finished_step(state) or first.has_finished or state.returns_results:
         return ""
     kept = f"the final model is in {state.writes.final_path}; " if state.writes.final_path else ""
-    return f"replica 0 failed after the last step: {error.what}; {kept}correct that and submit the run again"
+    return (
+        f"replica 0 failed after the last step: {error.what.rstrip('.')}; {kept}correct that and submit the run again"
+    )

@@ -11,8 +11,10 @@ from slurm_ft.core.spec import Lighthouse
 from tests.virtual import faults
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
+from tests.virtual.kernel import sleep
+from tests.virtual.replicas import loops
 from tests.virtual.replicas.search import FOR_GOOD, HEALTHY_PERIOD, Plan, draw, play, without_faults
-from tests.virtual.replicas.training import Delay, Script
+from tests.virtual.replicas.training import Delay, Script, replicating
 
 SCRIPT = Script(steps=18, step_seconds=0.5, default_timeouts=True, counts_updates=True, is_healthy=True)
 STEP = 12
@@ -33,8 +35,13 @@ def strike_during_hold(monkeypatch, kind, host=""):
 
 
 def with_policy(monkeypatch, **changes):
-    spec = SCRIPT.spec()
-    monkeypatch.setattr(Script, "spec", lambda _: replace(spec, policy=replace(spec.policy, **changes)))
+    spec_of = Script.spec
+
+    def changed_spec(script):
+        spec = spec_of(script)
+        return replace(spec, policy=replace(spec.policy, **changes))
+
+    monkeypatch.setattr(Script, "spec", changed_spec)
 
 
 def longest_stall(training):
@@ -115,6 +122,43 @@ def test_stop_does_not_wait_for_an_evaluation(replicas):
     training = run(EVALUATION, strikes=[Strike("stop", "is delayed")], replicas=replicas, steps=100)
     (saved,) = training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
     assert saved.t - training.cluster.events(Kind.STOP_REQUESTED)[0].t < 10
+
+
+def test_short_stop_does_not_wait_for_the_join_timeout():
+    options = {"steps": 200, "save_within": 30.0, "write_seconds": 12.0, "is_healthy": False}
+    training = run(Delay(1, STEP, 40.0), strikes=[Strike("stop", "is delayed")], **options)
+    assert training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
+
+
+def test_next_commit_ends_an_evaluation(monkeypatch):
+    report_phase = loops.progress.report_phase
+    monkeypatch.setattr(loops.progress, "report_phase", lambda phase: phase == "train" or report_phase(phase))
+    training = run(Delay(1, 5, 1.0, "eval"), Delay(1, STEP, FOR_GOOD), is_healthy=False)
+    assert longest_stall(training) < 25
+
+
+def test_replica_that_wants_a_step_more_than_its_finished_peer_does_not_hold_the_job():
+    script = replace(SCRIPT, replicas=2, min_replicas=2, loop="torchft", delays=(Delay(1, 16, 0.1, ends_loop=True),))
+    with replicating(1, script) as training:
+        training.cluster.wait(90.0)
+        (failure,) = training.cluster.events(Kind.RANK_FAILED)
+        assert "its peers have finished and --min-replicas is 2" in failure.data["what"]
+        assert training.cluster.events(Kind.RUN_ENDED)
+
+
+def test_last_line_names_a_repetition_while_the_peer_is_still_running(monkeypatch):
+    finish = loops.Loop.finish
+
+    def finish_and_upload(loop):
+        finish(loop)
+        loops.progress.report_phase("finished")
+        sleep(200.0 * loop.info.replica)
+
+    monkeypatch.setattr(loops.Loop, "finish", finish_and_upload)
+    with_policy(monkeypatch, outage_timeout=30.0)
+    with replicating(1, replace(SCRIPT, replicas=2, loop="torchft", delays=(Delay(0, 8, 100.0),))) as training:
+        training.cluster.wait(300.0)
+        assert "replica 0 has trained the last 10 sync steps" in training.cluster.events(Kind.RUN_ENDED)[0].data["why"]
 
 
 @pytest.mark.parametrize("own", [{"lighthouse": Lighthouse(join_timeout_ms=40_000)}, {"quorum_timeout": 50.0}])

@@ -151,7 +151,8 @@ def test_stop_saves_without_it():
 
 def test_stop_does_not_wait_for_a_replica_that_the_join_timeout_has_left_out():
     # With such slow steps, the join timeout ends the wait before the log names the replica.
-    training = run(HANG, strikes=[Strike("stop", "is delayed")], replicas=3, steps=200, step_seconds=5.0)
+    options = {"replicas": 3, "steps": 200, "step_seconds": 5.0, "save_within": 300.0}
+    training = run(HANG, strikes=[Strike("stop", "is delayed")], **options)
     assert not noted(training, Topic.LEFT_OUT)
     (ended,) = training.cluster.events(Kind.SAVE_ENDED, complete=True)
     assert ended.t - training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)[0].t < 15

@@ -94,7 +94,8 @@ class Evaluations:
     def _placeholders(self, progress: RunProgress, now: float) -> int:
         """Returns how many placeholders hold the quorum, or 0 if it is not to be held."""
         state = self._supervisor.state
-        waits = {number: now - each.asked_at for number, each in self._activities.items() if number in state.running}
+        running = state.running
+        waits = {number: now - each.asked_at for number, each in self._activities.items() if number in running}
         is_needed = progress.placeholders > 0 or max(waits.values(), default=0.0) >= SKEW
         would_time_out = any(
             seconds >= MAX_JOIN_FRACTION * progress.of(number).timeouts.get("quorum_timeout", self._quorum_timeout)
@@ -103,4 +104,4 @@ class Evaluations:
         if state.stop or would_time_out or not is_needed:
             return 0
         # Together with the evaluating replica, they equal its peers in number. So its death frees those at once.
-        return max(0, len(state.running) - 2)
+        return max(0, len(running) - 2)

@@ -16,7 +16,10 @@ limit here. The replica is not left out before the join timeout:
 - in the first steps of an attempt, or in the last step if the script reports `total_steps`;
 - with a longer `--timeout join`, with `--hang-after 0`, or with the user's own Lighthouse.
 
-An evaluation is awaited even longer (evaluations.py), unless the run stops: then it must not delay the checkpoint.
+An evaluation is awaited even longer (evaluations.py), unless the run stops: then it must not delay the checkpoint. Any
+other pause may then take only a share of `save_within`.
+
+Once too few replicas remain after the end of a training, one that still asks for a quorum is ended.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ MIN_WAIT = 60.0
 """A replica is left out after this many seconds, or FACTOR step times if that is longer."""
 NOTICE = 0.25
 """The share of that time after which the log says who waits for whom."""
+STOP_SHARE = 1 / 6
+"""The share of `save_within` for which a stop waits for a replica that is not writing."""
 ORDINARY_PHASES = frozenset({phases.TRAIN, "imported", "joined", *phases.RESUMED})
 """Any other phase announces a pause."""
 
@@ -53,6 +58,8 @@ class QuorumWaits:
         self._hangs = hangs
         self._has_own_timeout = not policy.hang_after or policy.lighthouse.join_timeout_ms > Lighthouse.join_timeout_ms
         self._min_replicas = policy.min_replicas
+        self._stop_wait = STOP_SHARE * policy.save_within
+        self._finish_grace = policy.finish_grace
         self._timed_out_quorum: int | None = None  # the last in which a collective has timed out
         self.activities: dict[int, Activity] = {}
         self._evaluations = Evaluations(policy, supervisor, self.activities)
@@ -122,6 +129,8 @@ class QuorumWaits:
         peer = max(donors, key=lambda donor: donor.sync_steps, default=None)
         if peer is None or now - self.activities[peer.id].asked_at < SKEW:
             return
+        if state.training_is_finished:
+            self._end_hopeless_waits(asking, now)
         are_enough = state.quorum_lowered or len(asking) >= state.required_replicas(self._min_replicas)
         may_go_on = are_enough and not progress.of(peer.id).is_at_last_step
         # If most replicas still evaluate, they are about to come back together.
@@ -135,7 +144,8 @@ class QuorumWaits:
             lag = now - since - shared[number]
             limit = max(MIN_WAIT, FACTOR * self.activities[number].step_seconds)
             keeps_join_timeout = self._has_own_timeout or progress.of(number).has_woken
-            if replica.is_evaluating and must_save:
+            delays_stop = now - self.activities[peer.id].asked_at >= self._stop_wait and not self._has_own_timeout
+            if must_save and (replica.is_evaluating or (delays_stop and not state.is_writing(replica))):
                 self._leave_out(replica, now - self.activities[number].timer.step_times.moved_at)
             elif lag >= limit and may_go_on and not keeps_join_timeout:
                 self._leave_out(replica, now - since)
@@ -143,6 +153,20 @@ class QuorumWaits:
                 subject = f"replicas {to_ranges(asking)} wait" if len(asking) > 1 else f"replica {peer.id} waits"
                 note = notes.awaited(f"{subject} for replica {number}", now - since, progress.of(number).position)
                 self._supervisor.record(Kind.NOTE, number, **note)
+
+    def _end_hopeless_waits(self, asking: list[int], now: float) -> None:
+        """core/run_end.py spares a replica with the final weights. But with uneven data, it may want another step."""
+        state = self._supervisor.state
+        members = sum(not state.replicas[number].has_left for number in state.running)
+        if members >= state.required_replicas(self._min_replicas):
+            return
+        for number in asking:
+            replica = state.replicas[number]
+            trains = replica.is_donor and ORDINARY_PHASES.issuperset(replica.phases.values())
+            if trains and now - self.activities[number].asked_at >= self._finish_grace:
+                minimum = state.describe_minimum(self._min_replicas)
+                what = f"it wants another sync step, but its peers have finished and {minimum}"
+                self._supervisor.record(Kind.RANK_FAILED, number, attempt=replica.attempt, rank=None, what=what)
 
     def _is_expected(self, replica: Replica, step: int) -> bool:
         """Returns whether the replica is due in the quorum of sync step `step`. One that is ahead has a newer state."""

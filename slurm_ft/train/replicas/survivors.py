@@ -348,6 +348,8 @@ def _watch(manager: Any, report: Send) -> None:
     _is_member = True
     managers.add(manager)
     minimum = getattr(view, "min_replica_size", 1)  # a private attribute, which may be missing
-    report("member", id=view.replica_id, timeouts=view.timeouts, min_replica_size=minimum)
+    # The user's own Lighthouse may also serve replicas outside this run, which count toward the minimum.
+    needed_from_run = minimum if env.MAJORITY in os.environ else 1
+    report("member", id=view.replica_id, timeouts=view.timeouts, min_replica_size=needed_from_run)
     protection.update(peers=True, min_replicas=minimum)
     watched.store_port = view.store.port

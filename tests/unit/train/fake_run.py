@@ -22,6 +22,7 @@ from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world import phase, processes, volatile
 from slurm_ft.train.world.identity import Identity, digest
+from slurm_ft.train.world.pins import Pins, Read, stamp_of
 
 
 class PeerRefused(Exception):
@@ -157,3 +158,11 @@ class FakeRun:
             training.finish(steps)
             claiming.watch_ending(training)
         return training.entry.number
+
+
+def pin(run, path):
+    """Records a read, as the start-up of a process does."""
+    pins = Pins({**os.environ, env.PINNED: str(run.paths.pinned)}, "process")
+    pins.add_copy(str(path), path.read_bytes())
+    pins.add(Read(str(path), stamp_of(str(path)), is_pinned=True))
+    return pins

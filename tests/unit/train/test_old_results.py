@@ -5,19 +5,11 @@ import os
 import pytest
 
 from slurm_ft import env
-from slurm_ft.train.world.pins import Pins, Read, check_command, stamp_of
+from slurm_ft.train.world.pins import check_command
 from slurm_ft.util.files import write_json
-from tests.unit.train.fake_run import PeerRefused
+from tests.unit.train.fake_run import PeerRefused, pin
 
 REMEDY = "use a new --run-dir to train it again, or add --force-resume"
-
-
-def pin(run, path):
-    """Records a read, as the start-up of a process does."""
-    pins = Pins({**os.environ, env.PINNED: str(run.paths.pinned)}, "process")
-    pins.add_copy(str(path), path.read_bytes())
-    pins.add(Read(str(path), stamp_of(str(path)), is_pinned=True))
-    return pins
 
 
 def train(run, **given):

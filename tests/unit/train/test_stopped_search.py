@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.train.test_old_results import pin
+from tests.unit.train.fake_run import pin
 
 
 def interrupt_first_trial(run):

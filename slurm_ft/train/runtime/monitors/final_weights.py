@@ -11,7 +11,7 @@ from typing import Any
 
 from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.monitors.own_saves import SHARD_SUFFIX, Content, content_of
+from slurm_ft.train.runtime.monitors.own_saves import SHARD_SUFFIX, Content, content_of, has_trained_shapes
 from slurm_ft.train.runtime.stopping import ending
 
 
@@ -44,7 +44,8 @@ class FinalWeights:
             return
         with contextlib.suppress(Exception):  # the object may be of any kind
             is_file = observer.path_of(file) is not None
-            self._are_saved = is_file and content_of(saved) in (Content.WEIGHTS, Content.STATE)
+            may_be_model = content_of(saved) in (Content.WEIGHTS, Content.STATE)
+            self._are_saved = is_file and may_be_model and has_trained_shapes(saved)
 
     def _before_write(self, path: str, flags: int) -> None:
         if path.endswith(SHARD_SUFFIX) and threading.get_ident() == self._training_thread:

@@ -14,7 +14,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.train.patches import observer
+from slurm_ft.train.patches import observer, torch_internals
 
 SHARD_SUFFIX = ".distcp"
 """torch.distributed.checkpoint gives it to its files."""
@@ -119,14 +119,39 @@ def _has_optimizer(value: Any, depth: int = MAX_DEPTH) -> bool:
     return _is_optimizer(value) or (depth > 0 and any(_has_optimizer(item, depth - 1) for item in _items(value)))
 
 
+def _trained_weights() -> list[Any]:
+    groups = [group for optimizer in list(observer.counter.optimizers.values()) for group in optimizer.param_groups]
+    return list({id(weight): weight for group in groups for weight in group["params"]}.values())  # some may be shared
+
+
+def _shapes(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
+    """Returns the shapes of the tensors in an object that is being saved, except for those of optimizers."""
+    torch = sys.modules["torch"]
+    if isinstance(value, torch.Tensor):
+        return {tuple(value.shape)}
+    if isinstance(value, torch.nn.Module):
+        value = list(value.parameters())
+    items = _items(value) if depth and not _is_optimizer(value) else []
+    return {shape for item in items for shape in _shapes(item, depth - 1)}
+
+
+def has_trained_shapes(saved: Any) -> bool:
+    """Returns whether tensors of the object have the shapes of most trained weights. Predictions may be as large."""
+    weights = _trained_weights()
+    is_flattened = any(map(torch_internals.is_flat_parameter, weights))
+    if saved is None or is_flattened:  # with safetensors or FSDP1, the shapes are unknown
+        return True
+    shapes = _shapes(saved)
+    matching = sum(weight.numel() for weight in weights if tuple(weight.shape) in shapes)
+    return 2 * matching >= sum(weight.numel() for weight in weights)
+
+
 def content_of(saved: Any) -> Content:
     if saved is None:  # safetensors
         return Content.WEIGHTS
     if _has_optimizer(saved):
         return Content.PART if _is_optimizer(saved) else Content.STATE
-    groups = [group for optimizer in list(observer.counter.optimizers.values()) for group in optimizer.param_groups]
-    sizes = {id(weight): weight.numel() for group in groups for weight in group["params"]}  # optimizers may share them
-    trained = sum(sizes.values())
+    trained = sum(weight.numel() for weight in _trained_weights())
     has_names = isinstance(saved, (Mapping, sys.modules["torch"].nn.Module))
     return Content.WEIGHTS if has_names and 2 * count_elements(saved) >= trained else Content.OTHER
 

@@ -224,6 +224,63 @@ def valid_tables(folder):
     assert texts_of(folder) == ['"Yes" she said']
 
 
+def ordinary_tables(folder):
+    tables = {
+        "r.tsv": '"id"\t"text"\n"1"\t7\t"a"\n"2"\t8\t"b"\n',
+        "r_names.csv": '"text"\n"Mazda RX4","a"\n"Valiant","b"\n',
+        "r_unquoted.tsv": "title\ttext\n1\tA title\ta\n2\tA title\tb\n",
+        "pandas.csv": "id,text\n5,7,a\n0,8,b\n",
+        "pandas_one_column.csv": "text\n0,a\n1,\n2,b\n",
+        "pandas_named_rows.csv": 'title,text\nx,"Yes, we can",a\ny,No,b\n',
+        "pandas_named_ids.tsv": "id\ttext\n0\tdoc-1\ta\n1\tdoc-2\tb\n",
+        "unused_quote.tsv": 'title\ttext\n"Heroes" (album)\ta\nLow\tb\n',
+        "unused_quote.csv": 'text,title\na,"Heroes, Villains" (song)\nb,Low\n',
+        "space.csv": 'title,text\n"Low" ,a\n"Heroes" ,b\n',
+        "empty.csv": 'id,text\n1,a\n2,\n,\n\n3,""\n4,N/A\n5,None\n6,b\n',
+        "empty_chunk.csv": "id,text\n" + "0,\n" * 10_000 + "1,a\n2,b\n",
+        "case.csv": "ID;Text\n1;a\n2;b\n",
+        "spaces.tsv": "id\t text \n1\ta\n2\tb\n",
+        "exact.csv": "Text,text\nx,a\ny,b\n",
+    }
+    for name, content in tables.items():
+        (folder / name).write_text(content)
+        assert texts_of(folder / name) == ["a", "b"], name
+    (folder / "text_space.csv").write_text('id,text\n1,"a,\nb" \n')
+    assert texts_of(folder / "text_space.csv") == ["a,\nb "]
+    parquet.write_table(pyarrow.table({"text": ["a", None, "b"]}), folder / "null.parquet")
+    assert trained(build(folder / "null.parquet", seed=None)) == "a$b$"
+
+
+def empty_cells_keep_their_place(folder):
+    path = folder / "a.csv"
+    path.write_text("id,text\n0,a\n1,\n2,b\n3,c\n")
+    assert [trained(build(path, rank, 2, seed=None)) for rank in range(2)] in (["a$b$", "c$"], ["c$", "a$b$"])
+
+
+def misread_tables(folder):
+    either = "the rows have either names or an unquoted separator"
+    tables = {
+        "text\nHello, world\n": either,
+        "text\nHello,world\nBye,all\n": either,
+        "id,text\n1,Hello,world\n2,Hello,all\n": either,
+        "year,text\n1999,Hello, world\n2000,Bye, all\n": either,
+        "year,text\n1999,a,\n2000,b,\n": either,
+        "text\n1,000 people\nNobody\n": "line 2: the row has 2 fields, but the header has 1",
+        "id,text\n1,Hello\nworld\n": "row 2: the row has 1 field, .* unquoted line break",
+        'title,text\n"Heroes,the "best" one\n': "row 1: a field starts with a quote",
+        'title,text\n"Heroes,a\nThe "best",b\n': "row 1: a field starts with a quote",
+        'id,text\n1,"Yes" she said\n': "row 1: a field starts with a quote",
+        "Text,TEXT\na,b\n": "there is no column 'text'",
+        "id,text\n1,\n": "no text",
+    }
+    for number, (content, message) in enumerate(tables.items()):
+        path = folder / f"{number}.csv"
+        path.write_text(content)
+        with pytest.raises(UsageError, match=message) as refusal:
+            configure("llama3_8b_tiny", path)
+        assert ("row.names=FALSE" in refusal.value.hint) == (message == either)
+
+
 def invalid_tables(folder):
     for good in (0, 1, 10_000):  # pandas does not check the first row of a chunk
         path = folder / f"{good}.csv"

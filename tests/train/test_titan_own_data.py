@@ -89,6 +89,18 @@ def test_valid_tables_keep_their_texts(check):
     check("valid_tables")
 
 
+def test_ordinary_tables_are_read(check):
+    check("ordinary_tables")
+
+
+def test_empty_cells_do_not_move_other_rows_to_another_rank(check):
+    check("empty_cells_keep_their_place")
+
+
+def test_misread_tables_are_refused_with_their_cause(check):
+    check("misread_tables")
+
+
 def test_stray_quotes_and_extra_fields_are_refused(check):
     check("invalid_tables")
 

@@ -1,11 +1,11 @@
 """Checks the rows that `datasets` reads from a CSV or TSV file.
 
-Its reader, pandas, continues a field after a stray quote, and drops the extra fields of some rows. Python's `csv`
-divides a file into the same rows, and shows both faults.
+Its reader, pandas, continues a field after a stray quote, drops the extra fields of some rows, and takes those of the
+first row for row names. Python's `csv` divides a file into the same rows, and shows these faults.
 
-A row with more fields than the header makes the file count as damaged. Three faults go unnoticed: a stray opening quote
-if the next quote happens to end a field, an unquoted line break, and an extra separator in a row that also lacks a
-field. Files inside an archive are not checked, nor is a dataset whose README sets CSV options other than `sep`.
+A row with too many fields makes the file count as damaged. Three faults go unnoticed: a stray opening quote if the next
+quote happens to end a field, an unquoted line break in the first column, and an extra separator in a row that also
+lacks a field. Files inside an archive are not checked, nor is a dataset whose README sets CSV options other than `sep`.
 """
 
 from __future__ import annotations
@@ -13,14 +13,45 @@ from __future__ import annotations
 import csv
 import io
 import itertools
+import re
 import sys
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.titan.own_data import files
 
 QUOTING_HINT = "enclose a text with separators or quotes in quotes, and double those within it; or use JSONL"
+ROW_NAMES_HINT = (
+    "if the rows start with their names, write the file with row.names=FALSE in R or index=False in pandas; "
+    f"otherwise {QUOTING_HINT}"
+)
+SAMPLE_ROWS = 1000
+"""The first rows, which decide whether a file has row names."""
+QUOTED_FIELD = re.compile(r'"[^"]*(?:""[^"]*)*"\s*')
+ID_COLUMN = re.compile(r"(.*[\W_])?(id|idx|index|number)", re.IGNORECASE)
+
+
+class _Row(NamedTuple):
+    """`source` is the row as it is written, from line `line` on."""
+
+    fields: list[str]
+    source: str
+    line: int
+
+    @property
+    def is_empty(self) -> bool:
+        return not any(field.strip() for field in self.fields)
+
+
+def matching_name(column: str | None, names: Iterable[str]) -> str | None:
+    """Returns the name of the column in a header: `column`, or else the only one that differs by case or spaces."""
+    if column is None:
+        return None
+    fitting = [name for name in names if name.strip().casefold() == column.strip().casefold()]
+    if column in fitting:
+        return column
+    return fitting[0] if len(fitting) == 1 else None
 
 
 def separator_of(file: files.DataFile, column: str | None) -> str:
@@ -30,22 +61,55 @@ def separator_of(file: files.DataFile, column: str | None) -> str:
     header = file.head()[0].lstrip().splitlines()[:1]
     with_commas = next(csv.reader(header), [])
     with_semicolons = next(csv.reader(header, delimiter=";"), [])
+    if matching_name(column, with_commas):
+        return ","
     is_undivided = len(with_commas) == 1 < len(with_semicolons)
-    return ";" if column not in with_commas and (column in with_semicolons or is_undivided) else ","
+    return ";" if matching_name(column, with_semicolons) or is_undivided else ","
 
 
-def checked(file: files.DataFile, rows: Iterable[Any], separator: str, chunk: int) -> Iterator[Any]:
-    """Replaces each row that has a stray quote with a BadRecord. Raises UsageError if others would be wrong too."""
+def checked(file: files.DataFile, rows: Iterable[Any], separator: str, chunk: int, column: str | None) -> Iterator[Any]:
+    """Replaces each row whose `column` is misread with a BadRecord. Raises UsageError if others would be wrong too.
+
+    If `column` is None, all columns count.
+    """
     remaining = iter(rows)
-    faults = _faults(file, separator)
-    next(faults, None)  # the header's
+    faults = _faults(file, separator, column)
     while ahead := list(itertools.islice(faults, chunk)):  # before pandas loads these rows
         for fault, row in zip(ahead, remaining, strict=False):
             yield fault or row
     yield from remaining
 
 
-def _faults(file: files.DataFile, separator: str) -> Iterator[files.BadRecord | None]:
+def _faults(file: files.DataFile, separator: str, column: str | None) -> Iterator[files.BadRecord | None]:
+    rows = _rows(file, separator)
+    header = next(rows, None)
+    if header is None:
+        return
+    sample = list(itertools.islice(rows, SAMPLE_ROWS))
+    row_names = _count_row_names(file, header, sample, separator)
+    width = row_names + len(header.fields)
+    name = matching_name(column, header.fields)
+    position = None if name is None else row_names + header.fields.index(name)
+    for row in itertools.chain(sample, rows):
+        if len(row.fields) > width:
+            raise UsageError(f"{file.path}, line {row.line}: {_describe_width(row, header)}", QUOTING_HINT)
+        lacks_text = position is not None and len(row.fields) <= position and not row.is_empty
+        if _has_harmful_quote(row, separator, width, position):
+            cause = f"a field starts with a quote, but does not end with its closing quote (from line {row.line})"
+            yield files.BadRecord(cause, QUOTING_HINT)
+        elif lacks_text:
+            cause = f"{_describe_width(row, header)}, as after an unquoted line break (line {row.line})"
+            yield files.BadRecord(cause, QUOTING_HINT)
+        else:
+            yield None
+
+
+def _describe_width(row: _Row, header: _Row) -> str:
+    fields = "1 field" if len(row.fields) == 1 else f"{len(row.fields)} fields"
+    return f"the row has {fields}, but the header has {len(header.fields)}"
+
+
+def _rows(file: files.DataFile, separator: str) -> Iterator[_Row]:
     lines: list[str] = []  # of the current row
     number = 1  # of its first line
 
@@ -61,22 +125,56 @@ def _faults(file: files.DataFile, separator: str) -> Iterator[files.BadRecord | 
 
     csv.field_size_limit(sys.maxsize)
     blanks = " \t\r\n".replace(separator, "")
-    columns = 0
     for fields in csv.reader(read_lines(), delimiter=separator):
         if lines[0].strip(blanks):  # pandas skips the others
-            columns = columns or len(fields)
-            if len(fields) > columns:
-                cause = f"the row has {len(fields)} fields, but the header has {columns}"
-                raise UsageError(f"{file.path}, line {number}: {cause}", QUOTING_HINT)
-            yield _stray_quote(lines, number, separator)
+            yield _Row(fields, "".join(lines), number)
         number += len(lines)
         lines.clear()
 
 
-def _stray_quote(lines: list[str], number: int, separator: str) -> files.BadRecord | None:
-    try:
-        next(csv.reader(lines, delimiter=separator, strict=True))
-    except csv.Error:
-        cause = f"a field starts with a quote, but does not end with its closing quote (from line {number})"
-        return files.BadRecord(cause, QUOTING_HINT)
-    return None
+def _count_row_names(file: files.DataFile, header: _Row, sample: Sequence[_Row], separator: str) -> int:
+    """Returns how many fields precede those that the header names. Raises UsageError if that is in doubt."""
+    extra = len(sample[0].fields) - len(header.fields) if sample else 0
+    rows = [row for row in sample if not row.is_empty]
+    have_same_width = all(len(row.fields) == len(sample[0].fields) for row in rows)
+    if extra <= 0 or not have_same_width:
+        return 0
+    if not _start_with_names(rows, header, separator, extra):
+        cause = f"{_describe_width(sample[0], header)}, so the rows have either names or an unquoted separator"
+        raise UsageError(f"{file.path}, line {sample[0].line}: {cause}", ROW_NAMES_HINT)
+    return extra
+
+
+def _start_with_names(rows: Sequence[_Row], header: _Row, separator: str, extra: int) -> bool:
+    """Tells row names from a text that is cut at an unquoted separator, such as `Hello, world`."""
+    if not any(row.fields[-1] for row in rows):  # each row only ends with a separator
+        return False
+    quotes_strings = all(row.source.startswith('"') for row in (header, *rows))
+    quotes_separators = any(separator in field for row in rows for field in row.fields)
+    if quotes_strings or quotes_separators:
+        return True
+
+    are_numbered = all(row.fields[0].isdigit() for row in rows)
+    has_cut_sentence = separator != "\t" and any(field.startswith(" ") for row in rows for field in row.fields)
+    # The numbers may be the header's first column, unless that has other values that can be IDs.
+    other_ids = {row.fields[extra] for row in rows if " " not in row.fields[extra]}
+    are_own_column = bool(ID_COLUMN.fullmatch(header.fields[0])) and not _can_be_ids(other_ids, len(rows))
+    return are_numbered and not has_cut_sentence and not are_own_column
+
+
+def _can_be_ids(values: set[str], rows: int) -> bool:
+    return bool(values) and (all(map(str.isdigit, values)) or len(values) == rows > 1)
+
+
+def _has_harmful_quote(row: _Row, separator: str, width: int, position: int | None) -> bool:
+    """Returns whether a stray quote has changed the field at `position`, or has swallowed other fields or rows."""
+    if '"' not in row.source:
+        return False
+    pieces = iter(row.source.split(separator))
+    for index, field in enumerate(row.fields):
+        written = separator.join(itertools.islice(pieces, field.count(separator) + 1))
+        is_stray = written.startswith('"') and not QUOTED_FIELD.fullmatch(written)
+        has_swallowed = "\n" in field or "\r" in field or (separator in field and len(row.fields) < width)
+        if is_stray and (has_swallowed or position in (None, index)):
+            return True
+    return False

@@ -59,7 +59,7 @@ def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecor
         with naming_damage(block.file):
             yield from _text_pieces(block, on_bad)
         return
-    texts = records(block, lambda record: _text_of(record, column), on_bad, column)
+    texts = records(block, lambda record: _text_of(record, column, block.file), on_bad, column)
     for text in texts if salt is None else _shuffled(texts, random.Random(salt)):
         start = 0
         while start < len(text):
@@ -139,7 +139,7 @@ def _rows_of_datasets(file: DataFile, path: Path, column: str | None) -> Any:
         return builder.as_streaming_dataset("train")
     if config.sep == ",":
         config.sep = csv_rows.separator_of(file, column)
-    return csv_rows.checked(file, builder.as_streaming_dataset("train"), config.sep, config.chunksize)
+    return csv_rows.checked(file, builder.as_streaming_dataset("train"), config.sep, config.chunksize, column)
 
 
 def _has_own_dialect(config: Any) -> bool:
@@ -165,8 +165,14 @@ def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
         raise BadRecord(f"there is no column {missing}, only {list(record)!s:.200}", hint) from None
 
 
-def _text_of(record: dict[str, Any], column: str) -> str:
+def _text_of(record: dict[str, Any], column: str, file: DataFile) -> str:
+    """Returns '' for a table's empty cell. pandas also reads words such as `N/A` as one."""
+    is_table = file.kind != "json"
+    if is_table and column not in record:
+        column = csv_rows.matching_name(column, record) or column
     text = record[column]
+    if is_table and text is None:
+        return ""
     if not isinstance(text, str):
         hint = "correct the record, or name another column with --dataset-column"
         raise BadRecord(f"the column {column!r} holds {text!r:.60}, not a string", hint)

@@ -92,6 +92,7 @@ class WorkCounter:
         self.newest: Commits | None = None
         self._totals: dict[str, float] = {"trained": 0, "planned": 0}
         self._entries: list[tuple[Vote, str, range, float]] = []  # what each of these sync steps has added to a total
+        self._gaps: list[range] = []  # the sync steps before `newest` whose reports have not arrived
         self._counted_through = -1  # the last sync step in `own_count`
         self._sampled_tokens = 0.0
         self._sampled_batches = 0
@@ -134,6 +135,7 @@ class WorkCounter:
                 self._entries[index] = earlier, name, kept, amount
                 self.undone[earlier] = min(len(earlier.commits), earlier.commits.last + 1 - new.first)
         self.newest = None
+        self._gaps.clear()
         self._counted_through = new.first - 1
 
     def add(self, vote: Vote, left_out: int, replicas: int, is_exact: bool) -> None:
@@ -143,23 +145,34 @@ class WorkCounter:
         """
         commits = vote.commits
         has_only_healed = left_out == len(vote.replicas) * len(commits)
-        # The donor's report of this step may come after the healed replica's next step, too late to be counted.
-        if vote in self.undone or (has_only_healed and not is_exact):
+        if vote in self.undone or (has_only_healed and not is_exact):  # the donor's report of this step will count
             return
-        known = max(self._counted_through, self.newest.last if self.newest else -1)
-        self._enter(vote, "planned", known, replicas)
-        if is_exact:
-            self._enter(vote, "trained", known, replicas)
-        else:
-            self._enter(vote, "trained", self._counted_through, len(vote.replicas) - left_out)
-            self._enter(vote, "trained", max(self._counted_through, commits.first), left_out)
+        for steps in self._take_new_steps(commits):
+            self._enter(vote, "planned", steps, replicas)
+            if is_exact:
+                self._enter(vote, "trained", steps, replicas)
+        if not is_exact:
+            self._enter(vote, "trained", _after(commits, self._counted_through), len(vote.replicas) - left_out)
+            self._enter(vote, "trained", _after(commits, max(self._counted_through, commits.first)), left_out)
         if self.newest is None or commits.last > self.newest.last:
             self.newest = commits
 
-    def _enter(self, vote: Vote, name: str, after: int, factor: int) -> None:
-        """Adds to a total `factor` times the training steps that a vote has after the sync step `after`."""
-        steps = range(max(vote.commits.first, after + 1), vote.commits.last + 1)
-        amount = factor * _training_steps(vote.commits, steps.start)
+    def _take_new_steps(self, commits: Commits) -> list[range]:
+        """Returns the sync steps of `commits` that no replica has reported before.
+
+        A replica that has just started reports each commit at once, so it can overtake the batches of its donor.
+        """
+        own = _after(commits, self._counted_through)
+        late = [range(max(gap.start, own.start), min(gap.stop, own.stop)) for gap in self._gaps]
+        before = [range(gap.start, min(gap.stop, own.start)) for gap in self._gaps]
+        behind = [range(max(gap.start, own.stop), gap.stop) for gap in self._gaps]
+        known = max(self._counted_through, self.newest.last if self.newest else -1)
+        self._gaps = list(filter(None, [*before, *behind, range(known + 1, commits.first)]))
+        return [*filter(None, late), _after(commits, known)]
+
+    def _enter(self, vote: Vote, name: str, steps: range, factor: int) -> None:
+        """Adds to a total `factor` times the training steps that a vote has in these sync steps."""
+        amount = factor * (_training_steps(vote.commits, steps.start) - _training_steps(vote.commits, steps.stop))
         self._totals[name] += amount
         if factor:
             self._entries.append((vote, name, steps, amount / (len(steps) or 1)))
@@ -195,6 +208,11 @@ class WorkCounter:
             self._sampled_batches = replicas
             totals["trained"] = (get_int(data, "tokens") or 0) / self.batch_tokens
             totals["planned"] = (get_int(data, "planned_tokens") or 0) / self.batch_tokens
+
+
+def _after(commits: Commits, step: int) -> range:
+    """Returns those of the sync steps that follow `step`."""
+    return range(max(commits.first, step + 1), commits.last + 1)
 
 
 def _training_steps(commits: Commits, first: int) -> int:

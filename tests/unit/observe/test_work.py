@@ -69,6 +69,14 @@ def test_step_of_a_heal_counts_if_the_donor_reports_it_late():
     assert (work.batches, work.planned_batches) == (20, 20)
 
 
+@pytest.mark.parametrize(("exact", "trained"), [(True, 20), (False, 16)])
+def test_steps_before_a_heal_count_if_the_donor_reports_them_late(exact, trained):
+    events = history(exact=exact).sorted()
+    late = [each for each in events if each.kind is Kind.COMMIT and each.replica == 0 and each.data["step"] >= 5]
+    work = Ledger([each for each in events if each not in late] + late).work
+    assert (work.batches, work.planned_batches) == (trained, 20)
+
+
 def test_step_that_is_reported_after_its_commit_counts():
     assert run(exact=True).steps == report.StepTotals(10, 10, "training")
 

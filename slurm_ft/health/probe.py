@@ -25,6 +25,15 @@ COMPANIONS = (
     ("torchft", "xxhash", "ReplicatedOptimizer and the state transport"),
 )
 """What slurm-ft uses together with a package, although pip does not install it with that package."""
+REPAIRS = {
+    "opentelemetry": (
+        "opentelemetry-api<1.46",
+        "opentelemetry-sdk<1.46",
+        "opentelemetry-exporter-otlp-proto-http<1.46",
+    ),
+    "triton": ("triton",),
+}
+"""What to install if torchft or torchtitan fails to import one of these packages. setup.cfg has the reasons."""
 
 
 def _try_torch() -> None:
@@ -101,6 +110,13 @@ def _cause(error: Exception) -> str:
     return str(error).strip().partition("\n")[0] or repr(error)
 
 
+def _remedy(error: Exception) -> str:
+    """Returns the end of the message for an import that pip can repair, or ''."""
+    missing = getattr(error, "name", None) if isinstance(error, ImportError) else None
+    requirements = REPAIRS.get((missing or "").partition(".")[0])
+    return f"; run: {shlex.join([sys.executable, '-m', 'pip', 'install', *requirements])}" if requirements else ""
+
+
 def _ignore(*args: Any, **kwargs: Any) -> None:
     pass
 
@@ -122,7 +138,8 @@ def probe() -> dict[str, Any]:
             try:
                 trial()
             except Exception as error:
-                faults.append(f"{package} {found[package]} does not work with slurm-ft: {_cause(error)}")
+                fault = f"{package} {found[package]} does not work with slurm-ft: {_cause(error)}"
+                faults.append(fault + _remedy(error))
     for package, companion, needed_by in COMPANIONS:
         if found[package] and versions.find_version(companion) is None:
             command = shlex.join([sys.executable, "-m", "pip", "install", companion])

@@ -32,6 +32,9 @@ WEIGHTS_FRACTION = 1 / 3
 """The fraction of the training state that replicas average: the weights, but not AdamW's two moments."""
 SYNC_TIME_FRACTION = 0.02
 """The fraction of the time that sync steps may take."""
+MAX_SAVE_INTERVAL = 3600.0
+SAVE_TIME_FRACTION = 0.05
+"""Checkpoints may be rarer than MAX_SAVE_INTERVAL only if they would otherwise take more of the time than this."""
 BACKWARD_FRACTION = 0.5
 """The fraction of a training step that an all-reduce can overlap with."""
 STEP_PRICE_SECONDS = 0.02
@@ -407,15 +410,23 @@ def _save_every(setting: Setting) -> tuple[float, str]:
     """Returns the Young/Daly checkpoint interval and the reason. With several replicas, only a failure of the whole run
     needs a checkpoint.
 
-    The interval is sqrt(2 * checkpoint time * mean time between failures).
+    The interval is sqrt(2 * checkpoint time * mean time between failures). But the rates lack what else ends a job,
+    such as a cancellation or a bug, so it is at most an hour, unless checkpoints would then take too much of the time.
     """
     alone = setting.replicas == 1
     rate = setting.hosts * (sum(setting.rates.values()) if alone else setting.rates.get(SimulatedCause.RUN, 0.0))
-    if not rate:
-        return setting.seconds, "peers hold the state, and the rates include no failure of the whole run"
+    takes = f"a checkpoint takes {format_duration(setting.saving)}"
+    limit = max(MAX_SAVE_INTERVAL, setting.saving / SAVE_TIME_FRACTION)
+    best = math.sqrt(2 * setting.saving / rate) if rate else math.inf
+    if best > limit:
+        if limit > MAX_SAVE_INTERVAL:
+            why = f"this keeps checkpoints within {SAVE_TIME_FRACTION:.0%} of the time"
+        else:
+            why = "a job that is killed outright loses at most this"
+        return min(setting.seconds, max(setting.step, limit)), f"{takes}; {why}"
     what = "a failure" if alone else "a failure of the whole run"
-    text = f"a checkpoint takes {format_duration(setting.saving)}, and {what} occurs every {format_duration(1 / rate)}"
-    return min(setting.seconds, max(setting.step, math.sqrt(2 * setting.saving / rate))), text
+    text = f"{takes}, and {what} occurs every {format_duration(1 / rate)}"
+    return min(setting.seconds, max(setting.step, best)), text
 
 
 def _check(setting: Setting) -> None:

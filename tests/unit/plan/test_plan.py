@@ -142,9 +142,17 @@ def test_replicas_of_several_hosts_get_spares_and_single_hosts_none() -> None:
 
 
 def test_checkpoint_interval_follows_young_daly() -> None:
-    ends = rates.Rates({SimulatedCause.RUN: 1e-8}, "")
+    ends = rates.Rates({SimulatedCause.RUN: 1e-7}, "")
     often, rare = (advice.plan(inputs(hosts=hosts, rates=ends)).setting.save_every for hosts in (400, 100))
-    assert rare == pytest.approx(2 * often) == pytest.approx(math.sqrt(2 * 40 * 1e6))
+    assert rare == pytest.approx(2 * often) == pytest.approx(math.sqrt(2 * 40 * 1e5))
+
+
+@pytest.mark.parametrize("rate", [0.0, 1e-12])
+def test_checkpoints_are_at_most_an_hour_apart_unless_they_are_slow(rate) -> None:
+    ends = rates.Rates({SimulatedCause.RUN: rate}, "")
+    assert advice.plan(inputs(rates=ends)).setting.save_every == 3600
+    slow = advice.plan(inputs(rates=ends, save_rate=inputs().save_rate / 10)).setting
+    assert slow.save_every == pytest.approx(20 * slow.saving)
 
 
 @pytest.mark.parametrize(

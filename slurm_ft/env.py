@@ -60,6 +60,7 @@ STAGE = "SLURM_FT_STAGE"
 COPY = "SLURM_FT_COPY"
 CHECK = "SLURM_FT_CHECK"
 HURRY = "SLURM_FT_HURRY"
+SECOND_TRY = "SLURM_FT_SECOND_TRY"
 HEALTH_CHECK = "SLURM_FT_HEALTH_CHECK"
 SPARE_CHECK = "SLURM_FT_SPARE_CHECK"
 NODE_RECORDS = "SLURM_FT_NODE_RECORDS"
@@ -159,6 +160,7 @@ VARIABLES = (
     Variable(COPY, "launcher", "the node-local copy of the Python environment, with `--stage`"),
     Variable(CHECK, "check", "the checks that `slurm-ft check --hosts` runs on each node (JSON)"),
     Variable(HURRY, "check", "set if training is waiting for the health check, which should skip tests over 5 s"),
+    Variable(SECOND_TRY, "check", "set if the health check has just timed out, and now has more time"),
     Variable(MESH_RANK, "mesh", "1 while a mesh process runs as a rank, which has no controller to ask"),
     Variable(LOST_NODES, "submit", "the nodes on which a launched program has run before in this job"),
     Variable(MESH_ID, "launcher", "tells the training meshes of a job apart"),

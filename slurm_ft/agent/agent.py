@@ -264,6 +264,7 @@ class Agent:
                 "attempt": self._attempt.number,
                 "meet": self._rendezvous,
                 "gpus": self._gpus,
+                "health_check": bool(self._spec.host.health_check),
                 "first": self._link.outbox.first,
                 "lost": self._link.outbox.lost,
                 "warning": self._planner.network.warning,
@@ -493,7 +494,7 @@ class Agent:
             if message["attempt"] == self._attempt.number:
                 if message.get("pause"):
                     self._attempt.pauses.request(message["id"], Method.CHECKPOINT)
-                self._attempt.checkpoints.request(message["id"], self._ranks.numbers, self._attempt.needs_snapshot)
+                self._attempt.request_checkpoint(message["id"])
         elif message["type"] == "pause":
             if message["attempt"] == self._attempt.number:
                 self._attempt.pauses.request(message["id"], message["method"])
@@ -677,15 +678,15 @@ class Agent:
         await self._failover.give_up()
         await self._shut_down(self._spec.policy.kill_grace, 1)
 
-    async def _stop_ranks(self, grace: float) -> None:
+    async def _stop_ranks(self, grace: float, run_ends: bool = False) -> None:
         # Without a controller, nobody may have the keepers write what they are given now.
         has_no_controller = self._sigterm.is_unanswered or self._orphaned
-        await self._ranks.clear(grace, partial(self._attempt.jit.write, to_storage=has_no_controller))
+        await self._ranks.clear(grace, partial(self._attempt.store_before_stop, has_no_controller, run_ends))
 
     async def _shut_down(self, grace: float, code: int, run_ends: bool = False) -> None:
         if run_ends and self._spec.roles:
             self._socket.broadcast({"type": "stop_actors"})
-        await self._stop_ranks(grace)
+        await self._stop_ranks(grace, run_ends)
         await self._cleaner.release(self._attempt.number + 1)
         await self._ranks.logs.flush()
         if not self._exit_code.done():

@@ -110,6 +110,15 @@ class Attempt:
     def _have_all_left_training(self) -> bool:
         return len(self._waiting_for_calls) == len(self._local_ranks)
 
+    def request_checkpoint(self, id: str) -> None:
+        self.checkpoints.request(id, self._ranks().numbers, self.needs_snapshot, is_armed=self.jit.state == "armed")
+
+    async def store_before_stop(self, to_storage: bool, run_ends: bool) -> None:
+        """Waits for the just-in-time checkpoint. If the run ends, a deferred save signal follows it, once."""
+        signalled = self.checkpoints.deferred if run_ends else set()
+        self.checkpoints.deferred = set()
+        await self.jit.write(to_storage, signalled)
+
     def set_ranks_per_host(self, count: int) -> None:
         """Numbers this node's ranks. A launcher may do that again, with ranks that have not registered yet."""
         self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)
@@ -133,6 +142,8 @@ class Attempt:
             self.checkpoints.busy_since[rank] = time.monotonic() if packet["busy"] else None
         elif kind == "can_save":
             self.checkpoints.on_can_save(rank, cast(rank_packets.CanSave, packet))
+        elif kind == "defers_signal":
+            self.checkpoints.may_defer.add(rank)
         elif kind == "jit":
             self.jit.handle_packet(rank, packet)
         elif kind == "protection":

@@ -3,6 +3,9 @@
 A rank reports its part of a checkpoint once (`rank_packets.Checkpoint`). The parts of all ranks on the node go to the
 controller in one message. A part with the ID of the open request is also that rank's reply, and is sent at once.
 Whether the checkpoint is complete is not decided here, but in core/checkpoint_completion.py.
+
+A rank that accepts no requests gets the save signal. submitit's signal ends its task, so it is deferred until the end
+of a stop if slurm-ft has a state to store (submitit_plugin/warning.py).
 """
 
 from __future__ import annotations
@@ -64,16 +67,21 @@ class NodeCheckpoints:
     """The ranks that accept checkpoint requests, with the program's defaults for periodic checkpoints."""
     busy_since: dict[int, float | None] = field(default_factory=dict)
     """The monotonic time since which each rank has waited for the storage without progress."""
+    may_defer: set[int] = field(default_factory=set)
+    """The ranks that can take the save signal after their just-in-time checkpoint."""
+    deferred: set[int] = field(default_factory=set)
+    """Those for which the latest request has deferred it."""
     _writes: dict[str, _Write] = field(default_factory=dict)  # by ID, the oldest first
     _request: str = ""  # the ID of the latest request that the run has waited for
     _replies: list[Report] = field(default_factory=list)
 
     # Requests from the controller
 
-    def request(self, id: str, running: Collection[int], needs_snapshot: bool = False) -> None:
+    def request(self, id: str, running: Collection[int], needs_snapshot: bool = False, is_armed: bool = False) -> None:
         """Asks the running ranks to save. A repeated `id` only resends the earlier replies.
 
-        `needs_snapshot` tells the controller that a stop must also request a snapshot.
+        `needs_snapshot` tells the controller that a stop must also request a snapshot. With `is_armed`, the ranks can
+        write a just-in-time checkpoint.
         """
         if id == self._request:
             for reply in self._replies:
@@ -81,12 +89,14 @@ class NodeCheckpoints:
             return
         self._request = id
         self._replies = []
+        has_state_to_store = bool(self.savers) or needs_snapshot or is_armed
+        self.deferred = self.may_defer.intersection(running) if has_state_to_store else set()
         asked = []
         signaled = []
         for rank in running:
             if rank in self.savers and self.send_to_rank(rank, {"type": "save", "id": id}):
                 asked.append(rank)
-            elif self._send_save_signal(rank):
+            elif rank not in self.deferred and self._send_save_signal(rank):
                 signaled.append(rank)
         answer: SaveAsked = {
             "type": "save_asked",
@@ -96,6 +106,8 @@ class NodeCheckpoints:
             "able": asked,
             "signalled": signaled,
         }
+        if self.deferred:
+            answer["deferred"] = sorted(self.deferred)
         if needs_snapshot:
             answer["snapshots"] = True
         self._reply(answer)

@@ -6,7 +6,8 @@ import os
 
 from slurm_ft import env
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.launch.health_check import check_argv, check_environment, check_host
+from slurm_ft.core.timeouts import health_check_extension
+from slurm_ft.launch.health_check import check_argv, check_environment, check_host, confirm_timeout
 
 TIMEOUT_FRACTION = 0.5
 """Fraction of `agent_timeout` that a health check may take, so that it ends before the controller times out."""
@@ -24,4 +25,6 @@ async def find_problem(spec: RunSpec, host: str, recovering: bool) -> str:
     environ = {**check_environment(os.environ), env.HOST: host, env.KEEPER_MODE: spec.replica.keeper}
     if recovering:
         environ[env.HURRY] = "1"
-    return await check_host(check_argv(command), environ, timeout, True, extra_timeout)
+    argv = check_argv(command)
+    reason = await check_host(argv, environ, timeout, True, extra_timeout)
+    return await confirm_timeout(reason, argv, environ, timeout + extra_timeout + health_check_extension(spec.policy))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.core.events import get_int, get_number
@@ -94,14 +94,19 @@ class JitWrites:
             }
             self._finish(rank, result)
 
-    async def write(self, to_storage: bool = False) -> None:
+    async def write(self, to_storage: bool = False, signalled: Set[int] = frozenset()) -> None:
         """Asks the armed ranks to write, and waits until each writer is done, dead or stalled.
 
-        With `to_storage`, they do not hand the checkpoint to the keepers.
+        With `to_storage`, they do not hand the checkpoint to the keepers. The ranks in `signalled` then take their
+        deferred save signal, and are awaited even if they have nothing to write.
         """
         self._requested = True
-        command: WriteJit = {"type": "jit", "to_storage": to_storage}
-        for rank in sorted(self._armed | self._listening):
+        if self._cancelled:
+            signalled = frozenset()
+        for rank in sorted(self._armed | self._listening | signalled):
+            command: WriteJit = {"type": "jit", "to_storage": to_storage}
+            if rank in signalled:
+                command["signal"] = True
             if self._is_alive(rank) and self._socket.send(rank, command) and rank not in self._writers:
                 self._expect(rank, min(ACK_TIMEOUT, self._stall_timeout))
         self._armed.clear()

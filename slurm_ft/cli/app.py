@@ -17,6 +17,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from slurm_ft import __version__
+from slurm_ft.errors import UsageError
 from slurm_ft.util import garbage, log_level
 from slurm_ft.util.spelling import require_known
 
@@ -71,6 +72,9 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
         if not name.startswith("-") and not ctx.resilient_parsing:
+            if name == "titan":
+                hint = "it follows `--`, as in `slurm-ft run -- titan`; `slurm-ft docs titan options` lists its options"
+                raise UsageError("`titan` is a program to train with, not a command", hint)
             require_known("command", name, COMMANDS)
         return super().resolve_command(ctx, args)
 

@@ -29,6 +29,8 @@ from slurm_ft.training_check import PART_NAMES
 
 CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""
+SECOND_TRY_EXTRA = 10.0
+"""More seconds for a run's health check that has just timed out (launch/health_check.py)."""
 COLLECTIVES_TIMEOUT = 30.0
 """Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
 HEAL_TIMEOUT = 60.0
@@ -132,6 +134,8 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     if options[COLLECTIVES] and env.HURRY not in os.environ:
         areas |= {COLLECTIVES}
         seconds = seconds if common.is_explicit("seconds") else COLLECTIVES_TIMEOUT
+    if env.SECOND_TRY in os.environ and not common.is_explicit("seconds"):
+        seconds += SECOND_TRY_EXTRA
     requirements = _requirements(
         os.environ, config.settings(os.environ, Path.cwd()), options["gpus"], options["shared"]
     )

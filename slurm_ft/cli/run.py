@@ -22,6 +22,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.head.skipping import skip_reason
+from slurm_ft.health.slingshot import vni_warning
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.node_assignment import assign
@@ -198,7 +199,7 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
     if backend.uses_slurm:
         for name, value in current_settings().variables().items():
             os.environ.setdefault(name, value)
-        warn(*job_warnings(os.environ))
+        warn(*job_warnings(os.environ), vni_warning(spec, location.hosts, os.environ))
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
         alarm = time_limit_alarm(spec.policy, location.job_id) if backend.has_time_limit else ()

@@ -152,7 +152,7 @@ def _submit_command(
     submit: Callable[[dict[str, Any], RunSpec], Submitted | None],
 ) -> None:
     """Submits a command and follows its run. `submit` returns None if there is no run to follow."""
-    given = (options["ranks_per_node"], gpus, 1)
+    given = (options["ranks_per_node"], gpus or None, 1)
     ranks = next(number for number in given if number is not None)
     spec = make_spec(options, cluster, ranks)
     since = _existing_log_size(options["run_dir"])
@@ -255,7 +255,7 @@ def _check_sbatch(dry_run: bool) -> None:
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     warn(*check_here(spec.replica))
     check_launcher(spec.replica)
-    check_titan_versions(spec.replica, {})
+    check_titan_versions(spec.replica, {}, is_dry_run=options["dry_run"])
     check_titan(spec.replica, spec.replicas)
     if options["tail"]:
         raise UsageError("--tail needs a job log, which local runs do not have", "use `slurm-ft logs 0/0 -f`")
@@ -279,7 +279,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         verbose=options["verbose"],
     )
     job_options = slurm_job.options_of(request)
-    check_titan_versions(spec.replica, job_options, request.setup)
+    check_titan_versions(spec.replica, job_options, request.setup, options["dry_run"])
     check_titan(spec.replica, spec.replicas, "\n".join(setup))
     warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:

@@ -185,7 +185,7 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     may_have_other_variables = has_unknown_options or "export" in (srun or ())
     is_known_titan = program[:1] == ("titan",) and not may_have_other_variables
     if is_known_titan and _has_these_packages(script, line.command, given.get("environment", ())):
-        check_titan_versions(ReplicaSpec(program), script.options)
+        check_titan_versions(ReplicaSpec(program), script.options, is_dry_run=not may_refuse)
     return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
 
 

@@ -248,7 +248,7 @@ class Dispatcher:
         self.deliveries.skip_to(peer.key, message["first"])
         self.peers.send(name, {"type": "alive"})
         if replica.state is State.LAUNCHING:
-            keys = ("step", "index", "host", "address", "port", "step_id", "agent_pid", "gpus")
+            keys = ("step", "index", "host", "address", "port", "step_id", "agent_pid", "gpus", "health_check")
             self.supervisor.record(Kind.AGENT_JOINED, peer.replica, **{key: message.get(key) for key in keys})
         else:
             self._resynchronize(peer, replica, message["attempt"])

@@ -9,6 +9,7 @@ run. Wherever the two leave a doubt, the statement names the higher cost.
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -181,7 +182,8 @@ class Statement:
         caveat = f" {UNDECLARED}" if self.has_own_code else ""
         where = f" The state goes to {' and '.join(self.stores)}.{caveat}" if self.stores else ""
         summary = f"protection: {self._training()}. {costs}.{where}"
-        return [summary, f"to improve it: {'; '.join(self.advice)}"] if self.advice else [summary]
+        actions = "; ".join(map(_remedy_first, self.advice))
+        return [summary, f"to improve it: {actions}"] if actions else [summary]
 
     def to_json(self) -> dict[str, Any]:
         """Returns the data of a PROTECTION event, which the views show unchanged."""
@@ -315,6 +317,12 @@ def _checkpoint_cost(state: StateDescription, setup: Setup) -> Cost:
     return Cost(LostWork.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
 
 
+def _remedy_first(advice: str) -> str:
+    """Turns "cause (remedy)" into "remedy (cause)". The remedy may contain a call such as `keep()`."""
+    parts = re.fullmatch(r"(.*) \(((?:[^()]|\([^()]*\))*)\)", advice)
+    return f"{parts[2]} ({parts[1]})" if parts else advice
+
+
 def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
     """Explains why a failed rank or node costs updates."""
     if node.loss is LostWork.NOTHING:
@@ -338,7 +346,7 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
         remedy = "--keeper snapshot --copies 2 takes one at every step, which may slow the training"
         return f"snapshots are spaced to cost under 0.5% of the time ({remedy})"
     if state.snapshots and setup.copies > 1:
-        return "no other rank has a copy of a rank's state (with DDP, a failure costs no update)"
+        return "no other rank has a copy of a rank's state (use DDP, with which a failure costs no update)"
     if in_memory:
         return "the keeper's memory is lost with its node (use --keeper snapshot --copies 2, on two nodes or more)"
     if state.jit:

@@ -87,6 +87,7 @@ def _agent_joined(replica: Replica, event: Event) -> Replica:
         agents={**replica.agents, index: int(event.data["port"])},
         addresses={**replica.addresses, index: str(event.data.get("address", ""))},
         has_gpus=replica.has_gpus or bool(event.data.get("gpus")),
+        has_health_check=bool(event.data.get("health_check")),
         unanswered=0,
         launch_at=0.0,
     )

@@ -31,7 +31,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, IN_PLACE, SPARE, Replica, RunState, State
-from slurm_ft.core.timeouts import GPU_RELEASE_TIMEOUT
+from slurm_ft.core.timeouts import GPU_RELEASE_TIMEOUT, health_check_extension
 
 
 def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
@@ -84,7 +84,8 @@ def _clearing_deadline(replica: Replica, policy: Policy) -> float:
     if replica.jit.since and replica.jit.attempt == replica.attempt:
         since = max(since, replica.jit.since + policy.jit_timeout)
     gpu_release = GPU_RELEASE_TIMEOUT if replica.has_gpus else 0.0
-    return since + policy.kill_grace + gpu_release + policy.agent_timeout
+    second_check = policy.agent_timeout + health_check_extension(policy) if replica.has_health_check else 0.0
+    return since + policy.kill_grace + gpu_release + policy.agent_timeout + second_check
 
 
 def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:

@@ -217,6 +217,7 @@ class Replica:
         has_saved_weights: Whether a rank of this attempt has succeeded, and had saved weights after its last commit.
         repeated_steps: How many of its peers' last sync steps this attempt was allowed to train again.
         earlier_error: The error of the earlier attempt that had trained furthest before its program failed.
+        has_health_check: Whether its agents run a health check before each restart.
     """
 
     id: int
@@ -269,6 +270,7 @@ class Replica:
     has_saved_weights: bool = False
     repeated_steps: int = 0
     earlier_error: ScriptError | None = None
+    has_health_check: bool = False
 
     @property
     def ranks(self) -> int:

@@ -48,6 +48,11 @@ EARLY_TOLERANCE = 0.1
 """A heartbeat sent up to this many seconds early counts for its tick."""
 
 
+def health_check_extension(policy: Policy) -> float:
+    """Returns how many seconds more a health check gets when it is repeated after a timeout."""
+    return policy.launch_timeout / 8
+
+
 def heartbeat_interval(hosts: int) -> float:
     """Returns the seconds between an agent's heartbeats.
 

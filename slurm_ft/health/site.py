@@ -182,7 +182,10 @@ def _launching(settings: Fields) -> Iterator[SiteFinding]:
     if limit and (seconds := limit.launch_seconds(EXAMPLE_STEPS)) > MAX_LAUNCH_SECONDS:
         effect = f"starting {EXAMPLE_STEPS} replicas, or the standby agents of as many nodes, takes {seconds:.0f} s"
         yield SiteFinding("SlurmctldParameters=rl_enable", effect, "for large runs, ask for a higher rl_refill_rate")
-    has_job_vni = re.search(r"job_vni(?!=none)", settings.get("SwitchParameters", "").lower())
-    if settings.get("SwitchType") == "switch/hpe_slingshot" and not has_job_vni:
+    parameters = settings.get("SwitchParameters", "").lower()
+    missing = [name for name in ("job_vni", "single_node_vni") if not re.search(rf"{name}(?!=none)", parameters)]
+    if settings.get("SwitchType") == "switch/hpe_slingshot" and missing:
         effect = "job steps cannot reach each other over Slingshot, so a run can have only one replica"
-        yield SiteFinding("SwitchParameters without job_vni", effect, "ask for job_vni=user,single_node_vni=user")
+        if "job_vni" not in missing:
+            effect = "replicas of one node cannot use Slingshot, and Slurm refuses --network=single_node_vni"
+        yield SiteFinding(f"SwitchParameters without {missing[0]}", effect, "ask for job_vni=user,single_node_vni=user")

@@ -1,7 +1,8 @@
 """Checks that the job steps of a job can reach each other on an HPE Slingshot network.
 
 Slurm's Slingshot plugin isolates each job step with its own virtual network ID (VNI). Replicas are separate job steps,
-so they need a job-wide VNI, which the job must request.
+so they need a job-wide VNI, which the job must request. A job step of one node gets no VNI at all, unless the job has
+requested that too. At a site without the plugin, no job step has one, and none needs one.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from slurm_ft.core.spec import RunSpec
 from slurm_ft.launch.base import JobAllocation
-from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.node.gpu_visibility import VNIS
 
 STEP_TIMEOUT = 30.0
@@ -27,28 +29,57 @@ def on_slingshot(environ: Mapping[str, str], root: Path = Path("/")) -> bool:
 def compare_vnis(vnis: Mapping[str, str]) -> str:
     """Returns an error message if job steps with these SLINGSHOT_VNIS values share no VNI, otherwise ''."""
     vni_sets = [set(text.split(",")) - {""} for text in vnis.values()]
-    if not any(vni_sets) or set.intersection(*vni_sets):
+    if set.intersection(*vni_sets):
         return ""
     details = ", ".join(f"{host}: {text or 'none'}" for host, text in vnis.items())
     return f"two job steps share no VNI on Slingshot ({details}), so replicas cannot reach each other: {HINT}"
 
 
-def vni_fault(allocation: JobAllocation, hosts: Sequence[str]) -> str:
-    """Starts a job step on each of two nodes and compares their VNIs. Returns an error message, or ''."""
+def vni_fault(allocation: JobAllocation, hosts: Sequence[str], nodes_per_replica: int = 1) -> str:
+    """Starts two job steps like those of replicas, and compares their VNIs. Returns an error message, or ''."""
+    groups = [hosts[:1], hosts[1:2]] if nodes_per_replica == 1 else [hosts[:2], hosts[2:4]]
+    try:
+        vnis = _vnis_of_steps(allocation, groups)
+        uses_plugin = any(vnis.values()) or any(_vnis_of_steps(allocation, [hosts[:2]]).values())
+    except TimeoutError as error:
+        return str(error)
+    return compare_vnis(vnis) if uses_plugin else ""
+
+
+def vni_warning(spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Returns a warning if the replicas will not reach each other over Slingshot, or ''.
+
+    Call it before they start: when a job step with a VNI ends, Slurm resets the card's `disable_rdzv_get`.
+    """
+    has_two_replicas = spec.replicas > 1 and len(hosts) >= 2 * spec.replica.hosts
+    if not has_two_replicas or not on_slingshot(environ):
+        return ""
+    return vni_fault(site_allocation(environ), hosts, spec.replica.hosts)
+
+
+def _vnis_of_steps(allocation: JobAllocation, groups: Sequence[Sequence[str]]) -> dict[str, str]:
+    """Returns the SLINGSHOT_VNIS of one job step on each group of nodes, by its first node."""
     environ = step_environment(os.environ, "")
+    command = ["/bin/sh", "-c", f'echo "${{{VNIS}}}"']
     steps = {
-        host: subprocess.Popen(
-            helper_argv(allocation, "sft-check-vni", [host], ["/bin/sh", "-c", f'echo "${{{VNIS}}}"'], *PROBE_OPTIONS),
-            env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
+        hosts[0]: subprocess.Popen(
+            helper_argv(allocation, "sft-check-vni", hosts, command, *PROBE_OPTIONS),
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
         )
-        for host in hosts[:2]
-    }  # fmt: skip
+        for hosts in groups
+    }
     vnis = {}
     for host, step in steps.items():
         try:
-            vnis[host] = step.communicate(timeout=STEP_TIMEOUT)[0].strip()
+            output, _ = step.communicate(timeout=STEP_TIMEOUT)
         except subprocess.TimeoutExpired:
-            step.terminate()
-            step.communicate()
-            return f"a job step on {host} did not start within {STEP_TIMEOUT:.0f} s"
-    return compare_vnis(vnis)
+            for each in steps.values():
+                each.terminate()
+                each.wait()
+            raise TimeoutError(f"a job step on {host} did not start within {STEP_TIMEOUT:.0f} s") from None
+        vnis[host] = output.partition("\n")[0].strip()  # all its tasks print the same
+    return vnis

@@ -10,17 +10,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from slurm_ft import env
 from slurm_ft.util.aio import wait_for
 
 RETRY_INTERVAL = 1.0
 KILL_TIMEOUT = 1.0
 ERROR_PREFIX = "ERROR: "
 MAX_REASON_CHARS = 300
+TIMED_OUT = re.compile(r"the check( of .*)? timed out after ")
+"""The reason from `check_host`, or from a part of `slurm-ft check`."""
 
 
 def check_argv(command: str) -> list[str]:
@@ -31,6 +35,16 @@ def check_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns `environ` with this Python's directory added to PATH, so `slurm-ft` is found without `module load`."""
     path = f"{environ.get('PATH', os.defpath)}:{Path(sys.executable).parent}"
     return {**environ, "PATH": path}
+
+
+async def confirm_timeout(reason: str, argv: Sequence[str], environ: Mapping[str, str], seconds: float) -> str:
+    """Returns the `reason` of a failed check. If that is a timeout, a second try of `seconds` decides instead.
+
+    A busy node or a slow file system is no fault of the node.
+    """
+    if not TIMED_OUT.match(reason):
+        return reason
+    return await check_host(argv, {**environ, env.SECOND_TRY: "1"}, seconds)
 
 
 async def check_host(

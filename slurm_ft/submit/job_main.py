@@ -12,6 +12,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.head.skipping import skip_reason
+from slurm_ft.health.slingshot import vni_warning
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
@@ -55,7 +56,7 @@ class SuperviseRun:
                     raise SystemExit(skip.code)
                 return
             open_run(paths, spec)
-            for warning in job_warnings():
+            for warning in filter(None, [*job_warnings(), vni_warning(spec, placement.hosts, os.environ)]):
                 print(f"warning: {warning}", file=sys.stderr)
             with stream_to_job_log(paths, self.tail, self.verbose):
                 code = supervise_run(paths, placement, *time_limit_alarm(spec.policy, placement.job_id), spec=spec)

@@ -75,7 +75,8 @@ def check_before_queue(command: Sequence[str], surroundings: ScriptSurroundings,
             problems += _syntax_error(
                 command, is_known and surroundings.has_same_environment and _is_this_python(command)
             )
-    return _verdict(problems, may_refuse)
+        advice = wrappers.cleared_environment_advice(command, {})
+    return _verdict(problems, may_refuse) + ([advice] if advice else [])
 
 
 def check_dashes(arguments: Iterable[str], origin: str) -> None:
@@ -99,10 +100,15 @@ def _verdict(problems: Sequence[Problem], may_refuse: bool) -> list[str]:
     return [f"{problem.message} ({problem.hint})" for problem in problems]
 
 
+def missing_titan() -> tuple[str, str]:
+    """Returns the message and the hint for a Python without torchtitan."""
+    return "`titan` needs torchtitan, which is not installed", install_hint("torchtitan")
+
+
 def _missing_executable(command: Sequence[str]) -> Iterator[Problem]:
     name = expand_titan(command, sys.executable)[0]
     if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
-        yield Problem("`titan` needs torchtitan, which is not installed", install_hint("torchtitan"), True)
+        yield Problem(*missing_titan(), True)
     elif shutil.which(name) is None and name.endswith(".py") and os.path.isfile(name):
         yield Problem(f"there is no program `{name}` here", f"write `python {name}`", True)
     elif shutil.which(name) is None:

@@ -35,22 +35,29 @@ from slurm_ft.submit.scripts import run_line
 from slurm_ft.submit.scripts.script import Script, options_with
 
 REJECTED_PREFIX = re.compile(r"^#(?=SLURM_FT\b)", re.MULTILINE)
-TASK_OPTIONS = frozenset({"ntasks", "ntasks-per-node", "ntasks-per-gpu", "ntasks-per-socket", "ntasks-per-core",
-                   "ntasks-per-tres"})  # fmt: skip
-"""Options that set the number of tasks. If a script has one, slurm-ft does not add --ntasks-per-node."""
 
 
 def required_options(warning: int) -> tuple[str, ...]:
-    """Returns the sbatch options that every slurm-ft job needs, with a signal `warning` seconds before the limit."""
-    return ("--ntasks-per-node=1", "--no-kill", "--requeue", "--open-mode=append", f"--signal=B:USR2@{warning}")
+    """Returns the sbatch options that every slurm-ft job needs, with a signal `warning` seconds before the limit.
+
+    A number of tasks is not among them: each of the script's own srun commands would inherit it.
+    """
+    return ("--no-kill", "--requeue", "--open-mode=append", f"--signal=B:USR2@{warning}")
 
 
 def missing_options(script: Script, warning: int) -> list[str]:
     """Returns the required sbatch options that the script does not set itself."""
-    sets_tasks = TASK_OPTIONS & script.options.keys() or not script.options.get("nodes", "1").isdigit()
-    specified = set(script.options) | ({"ntasks-per-node"} if sets_tasks else set())
+    specified = set(script.options)
     specified |= {"signal"} if run_line.shell_outlives_run(script.text) else set()
-    return [option for option in required_options(warning) if option[2:].partition("=")[0] not in specified]
+    missing = [option for option in required_options(warning) if option[2:].partition("=")[0] not in specified]
+    return ["--ntasks-per-node=1", *missing] if _needs_task_count(script) else missing
+
+
+def _needs_task_count(script: Script) -> bool:
+    """Returns whether sbatch would refuse the script, because it requests GPUs per task without a number of tasks."""
+    has_count = any(name.startswith("ntasks") or name == "gpus" for name in script.options)
+    has_gpus_per_task = not script.options.keys().isdisjoint({"gpus-per-task", "tres-per-task"})
+    return has_gpus_per_task and not has_count and script.options.get("nodes", "1").isdigit()
 
 
 @dataclass(frozen=True)

@@ -262,11 +262,14 @@ def prepare(
     own = {"nodes": str(spec.hosts), **named, **parse_arguments(extra)}
     site = job_settings(settings, own, environ)
     refuse_expedite(site.options() | parse_arguments(extra))
+    requested = {**site.named, **named}
+    if requested.get("gpus-per-node") == "0":  # it only displaces the site's GPUs, and Slurm may know of none
+        del requested["gpus-per-node"]
     return JobRequest(
         spec=spec,
         run_dir=str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j",
         folder=folder / ".submitit",
-        options=sbatch_options({}, site.sbatch_args) + sbatch_options({**site.named, **named}, extra),
+        options=sbatch_options({}, site.sbatch_args) + sbatch_options(requested, extra),
         setup=(*site.setup, *setup),
         network=site.network,
     )

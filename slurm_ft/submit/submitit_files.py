@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 from submitit.core.utils import JobPaths
@@ -28,6 +29,19 @@ def retry_folder(run: str | Path, replica: int, submitted: Path) -> Path:
     submitit replaces that pickle when it requeues the job. The name then changes, which outdates those calls.
     """
     return Path(run, "retries", f"{replica}-{current_stat(submitted).st_mtime_ns}")
+
+
+@dataclass(frozen=True)
+class RequeueTerms:
+    """What submitit's rules need to know of a call. Task 0 records it, because only a task can load the pickle."""
+
+    has_checkpoint: bool
+    timeouts_left: int
+
+
+def terms_file(run: str | Path, submitted: Path) -> Path:
+    """Returns the file with the `RequeueTerms` of the pickle `submitted`. Task 0 deletes it to refuse a requeue."""
+    return retry_folder(run, 0, submitted) / "terms.json"
 
 
 def attempt_result(result: Path) -> Path:

@@ -1,8 +1,10 @@
 """Finishes a submitit job when its run ends: requeues it, or writes the task results that are missing.
 
 After a time limit or preemption, the job is requeued if task 0 requests it. That follows submitit's `checkpoint`
-protocol and its `max_num_timeout`. A run that has lost nodes needs no such request. Unless the job is requeued, every
-task gets a result, so that no caller of `job.result()` waits forever.
+protocol and its `max_num_timeout`. If slurm-ft has deferred the task's signal to store its state, and no time was left
+for the request, the same rules decide whether the same call is requeued. A run that has lost nodes needs no request.
+
+Unless the job is requeued, every task gets a result, so that no caller of `job.result()` waits forever.
 """
 
 from __future__ import annotations
@@ -10,7 +12,9 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from dataclasses import asdict, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from submitit.core.utils import JobPaths, cloudpickle_dump, temporary_save_path
 
@@ -24,7 +28,14 @@ from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
-from slurm_ft.submit.submitit_files import NO_OUTCOME, attempt_result, requeue_marker
+from slurm_ft.submit.submitit_files import NO_OUTCOME, RequeueTerms, attempt_result, requeue_marker, terms_file
+from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.files import read_json, write_json
+
+
+class _Warning(NamedTuple):
+    was_deferred: bool
+    is_preemption: bool
 
 
 def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str, code: int) -> int:
@@ -33,24 +44,43 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
     if summary:
         print(summary, file=sys.stderr, flush=True)
     if code == EXIT_TRY_AGAIN and not paths.again.exists():  # a replacement head may have requeued the job
-        code = _requeue_or_end(paths, spec, attempt_result(JobPaths(folder, job_id=job_id, task_id=0).result_pickle))
+        code = _requeue_or_end(paths, spec, JobPaths(folder, job_id=job_id, task_id=0))
     if code != EXIT_TRY_AGAIN and not (code > 128 and _is_job_ending(job_id)):
         write_missing_results(folder, job_id, spec, summary)
     return code
 
 
-def _requeue_or_end(paths: RunPaths, spec: RunSpec, outcome: Path) -> int:
-    """Requeues the job, unless task 0 was signaled and did not request that. Returns the job's exit code."""
-    requested = requeue_marker(outcome).exists()
+def _requeue_or_end(paths: RunPaths, spec: RunSpec, first_task: JobPaths) -> int:
+    """Requeues the job, unless task 0 was warned and submitit's rules do not allow it. Returns the job's exit code."""
+    marker = requeue_marker(attempt_result(first_task.result_pickle))
+    requested = marker.exists()
     if requested:
-        requeue_marker(outcome).unlink()
-    elif _was_warned(read(paths.events)):
-        return EXIT_FAILED
+        marker.unlink()
+    elif warning := _warning(read(paths.events)):
+        requested = warning.was_deferred and _claim_same_call(paths, first_task, warning.is_preemption)
+        if not requested:
+            return EXIT_FAILED
     # submitit limits requested requeues itself. Do not require progress: its functions report no training steps.
     session = Session.read(paths)
     plan = requeue_or_end(paths, session, EXIT_TRY_AGAIN, True, idle=requested, limit=spec.policy.max_requeues)
     print(f"slurm-ft: {plan.message}", flush=True)
     return EXIT_TRY_AGAIN if plan.next else EXIT_FAILED
+
+
+def _claim_same_call(paths: RunPaths, first_task: JobPaths, is_preemption: bool) -> bool:
+    """Returns whether the call may run again, and counts a time limit against its `max_num_timeout`."""
+    file = terms_file(paths.root, first_task.submitted_pickle)
+    if not refreshed(file).exists():
+        return False
+    terms = RequeueTerms(**read_json(file))
+    if is_preemption:
+        return True
+    if not terms.has_checkpoint or terms.timeouts_left < 1:
+        why = "it has used up max_num_timeout" if terms.has_checkpoint else "its function has no `checkpoint` method"
+        print(f"slurm-ft: the job is not requeued, because {why}", flush=True)
+        return False
+    write_json(file, asdict(replace(terms, timeouts_left=terms.timeouts_left - 1)))
+    return True
 
 
 def _is_job_ending(job_id: str) -> bool:
@@ -59,18 +89,23 @@ def _is_job_ending(job_id: str) -> bool:
     return not (isinstance(view, JobView) and view.state.state.running)
 
 
-def _was_warned(events: Iterator[Event]) -> bool:
-    """Returns whether task 0 was asked to save for the time limit or a preemption of the last session."""
-    warned = stopping = False
+def _warning(events: Iterator[Event]) -> _Warning | None:
+    """Returns how task 0 was asked to save for the time limit or a preemption of the last session, if it was."""
+    reason: Reason | None = None
+    is_warned = False
+    was_deferred = False
     for event in events:
         if event.kind is Kind.RUN_STARTED:
-            warned = False
-            stopping = False
+            reason = None
+            is_warned = False
+            was_deferred = False
         elif event.kind is Kind.STOP_REQUESTED:
-            stopping = get_reason(event.data) is not Reason.NODES_LOST
+            reason = get_reason(event.data)
         elif event.kind is Kind.SAVE_ASKED and event.replica == 0:
-            warned = stopping
-    return warned
+            is_warned = reason not in (None, Reason.NODES_LOST)
+            if event.data.get("index", 0) == 0:
+                was_deferred = 0 in event.data.get("deferred", ())
+    return _Warning(was_deferred, reason is Reason.PREEMPTED) if is_warned else None
 
 
 def write_missing_results(folder: str | Path, job_id: str, spec: RunSpec, summary: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -12,6 +13,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import EXIT_USAGE, UsageError
 from slurm_ft.node.rank_command import expand_titan
+from slurm_ft.submit.program_checks import missing_titan
 from slurm_ft.submit.scripts import prologue
 from slurm_ft.submit.scripts.shell import commands
 from slurm_ft.train import titan
@@ -27,12 +29,15 @@ PROVIDES_NO_DATA = re.compile(
 MISSING_DATA_HINT = "correct the path. If only compute nodes have it, add `test -e PATH` to --setup or to the script"
 
 
-def check_titan_versions(replica: ReplicaSpec, sbatch_options: Mapping[str, str], setup: Sequence[str] = ()) -> None:
-    """Raises UsageError if `titan` cannot run on this Python's torch, and nothing in the job can select another."""
+def check_titan_versions(
+    replica: ReplicaSpec, sbatch_options: Mapping[str, str], setup: Sequence[str] = (), is_dry_run: bool = False
+) -> None:
+    """Raises UsageError if `titan` cannot run on this Python's packages, and nothing in the job can select others."""
     has_own_packages = replica.image or any(map(prologue.SEARCH_PATHS.match, replica.environment))
     if replica.command[:1] != ("titan",) or has_own_packages:
         return
-    conflict = titan_conflict()
+    is_missing = not is_dry_run and importlib.util.find_spec("torchtitan") is None
+    conflict = missing_titan() if is_missing else titan_conflict()
     text = "\n".join(setup)
     if conflict and prologue.keeps_packages(sbatch_options, commands(text), text):
         raise UsageError(*conflict)

@@ -13,7 +13,7 @@ from submitit.core.utils import JobPaths
 from submitit.slurm.slurm import SlurmJobEnvironment
 
 from slurm_ft import env
-from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, retry_folder
+from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, retry_folder, terms_file
 from slurm_ft.util.coherence import refreshed
 
 NAME = "slurm_ft"
@@ -84,7 +84,7 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
         Elapsed time is measured from the start of the job. Otherwise a restarted task would mistake the time limit for
         a preemption, and requeue the job indefinitely.
         """
-        from slurm_ft.submitit_plugin import retry
+        from slurm_ft.submitit_plugin import retry, warning
 
         final = JobPaths(os.environ["SUBMITIT_FOLDER"], job_id=self.job_id, task_id=self.global_rank)
         super()._handle_signals(final, submission)
@@ -92,12 +92,17 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
         handler = signal.getsignal(self._usr_sig()).__self__  # type: ignore[union-attr]
         with contextlib.suppress(OSError, KeyError):
             handler._start_time = Path(os.environ[env.RUN], "session.json").stat().st_mtime
-        if not retry.needs_checkpoint(submission.function):
+        on_warning = handler.checkpoint_and_try_requeue
+        if retry.needs_checkpoint(submission.function):
+            next_attempt = retry.Retry(submission, _retry_folder(final.submitted_pickle))
+            next_attempt.install()
+            on_warning = next_attempt.yielding_to(on_warning)
+        if env.RUN not in os.environ:
             return
-        next_attempt = retry.Retry(submission, _retry_folder(final.submitted_pickle))
-        next_attempt.install()
-        if self.global_rank == 0:
-            signal.signal(self._usr_sig(), next_attempt.yielding_to(handler.checkpoint_and_try_requeue))
+        terms = terms_file(os.environ[env.RUN], final.submitted_pickle)
+        with contextlib.suppress(OSError):  # without the file, only the task itself can request a requeue
+            warning.share_terms(terms, submission, is_writer=self.global_rank == 0)
+        warning.WarningSignal(self._usr_sig(), terms).install(on_warning if self.global_rank == 0 else None)
 
     def _requeue(self, countdown: int) -> None:
         """Writes a marker file that asks the batch step to requeue the job."""

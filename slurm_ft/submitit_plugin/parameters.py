@@ -60,7 +60,7 @@ _SIZES = names(
     "gpus gpus-per-node gpus-per-task gpus-per-socket gres tres-per-task cpus-per-task cpus-per-gpu mincpus "
     "mem mem-per-gpu"
 )
-OWN_REQUESTS = _SIZES | names("partition mem-per-cpu")
+OWN_REQUESTS = _SIZES | names("mem-per-cpu")
 """The options with which a job takes charge of its size. Numbers of nodes and tasks only divide what it gets."""
 WHOLE_NODE_OPTIONS = _SIZES | names("exclusive ntasks-per-node")
 """The options in `sbatch_args` and `srun_args` that such a job does not get."""
@@ -89,7 +89,9 @@ def describe_defaults(parameters: Mapping[str, Any], settings: config.Settings) 
     if applied:
         parts.append(f"applied {_format_options(applied)}")
     if left_out:
-        parts.append(f"left out {_format_options(left_out)}, because the job names its own partition or resources")
+        parts.append(
+            f"left out {_format_options(left_out)}, because the job names another partition or its own resources"
+        )
     return f"defaults from `slurm-ft config`: {'; '.join(parts)}" if parts else ""
 
 
@@ -98,12 +100,13 @@ def _format_options(options: Mapping[str, str]) -> str:
 
 
 def _applicable(parameters: Mapping[str, Any], settings: config.Settings) -> config.Settings:
-    """Removes the sizes of a whole node if the job names its own partition or resources.
+    """Removes the sizes of a whole node if the job names another partition, or its own resources.
 
     They describe the nodes of the default partition, and each small job of a sweep would occupy one.
     """
     own = _own_options(parameters) | options_from_environ(os.environ)
-    if not any(own.get(name) for name in OWN_REQUESTS):
+    has_other_partition = bool(own.get("partition")) and own["partition"] != _default_partition(settings)
+    if not has_other_partition and not any(own.get(name) for name in OWN_REQUESTS):
         return settings
     lists = dict(settings.lists)
     for name in ("sbatch_args", "srun_args"):  # a job step cannot request more than its job has
@@ -111,6 +114,14 @@ def _applicable(parameters: Mapping[str, Any], settings: config.Settings) -> con
             item for item in lists[name] if WHOLE_NODE_OPTIONS.isdisjoint(parse_arguments([item.value]))
         )
     return replace(settings.without(SIZE_SETTINGS), lists=lists)
+
+
+def _default_partition(settings: config.Settings) -> str | None:
+    """Returns the partition that the sizes in the settings describe. sbatch's variable selects one, as a job would."""
+    if "SBATCH_PARTITION" in os.environ:
+        environ = {name: value for name, value in os.environ.items() if name != "SBATCH_PARTITION"}
+        settings = config.settings(environ, Path.cwd())
+    return job_settings(settings, {}, {}).options().get("partition")
 
 
 def _own_options(parameters: Mapping[str, Any]) -> dict[str, str]:

@@ -236,6 +236,7 @@ class SaveAsked(_Report):
     index: int
     able: list[int]  # ranks that got a command, and will reply with `Saved`
     signalled: list[int]  # ranks that got the save signal
+    deferred: NotRequired[list[int]]  # ranks that get it once their state is stored, if the run stops
     snapshots: NotRequired[bool]  # the ranks need a `Pause` to save their current step before a stop
 
 
@@ -324,6 +325,7 @@ class Hello(AgentIdentity):
     attempt: int
     meet: tuple[str, int]  # rendezvous address and port of the attempt; a list after decoding
     gpus: list[str]
+    health_check: NotRequired[bool]  # the agent runs one before each restart
     first: int  # sequence number of the oldest report that the agent can resend
     lost: NotRequired[int]  # reports dropped because the outbox was full
     warning: NotRequired[str]  # about the setup of its node
@@ -543,6 +545,7 @@ class WriteJit(_Message):
 
     type: Literal["jit"]
     to_storage: NotRequired[bool]  # from an agent that has no controller, without which the keepers write nothing
+    signal: NotRequired[bool]  # the rank is then to take the save signal, which was deferred
 
 
 class WriteJitEarly(_Message):

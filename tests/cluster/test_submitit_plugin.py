@@ -16,6 +16,7 @@ import submitit
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.submitit_trainings import KINDS, STEPS, STEPS_BEFORE_WARNING, Training
 from tests.event_logs import logged
 from tests.waiting import STARTUP, wait_until
 
@@ -115,6 +116,37 @@ def test_checkpointed_function_resumes_after_preemption(executor: Any, devcluste
     subprocess.run(["scancel", "--batch", "--signal=USR2", job.job_id], env=devcluster.environ, check=True, timeout=30)
     assert job.result() == 10
     assert len(_events(job, Kind.RUN_STARTED)) == 2
+
+
+def start_training(executor, folder, kind, ranks, **parameters):
+    """Returns the job once it trains."""
+    if kind == "replicas":
+        parameters |= {"nodes": 2, "slurm_ft_replicas": 2}
+    executor.update_parameters(timeout_min=9, tasks_per_node=ranks, **parameters)
+    job = executor.submit(Training(kind, folder))
+    passes = folder / "passes"
+    wait_until(lambda: passes.exists() and passes.stat().st_size > STEPS_BEFORE_WARNING, 2 * STARTUP, "it trains")
+    return job
+
+
+@pytest.mark.compares
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_time_limit_continues_the_training(executor, tmp_path, kind, ranks):
+    job = start_training(executor, tmp_path, kind, ranks)
+    job._interrupt()
+    assert job.results()[0] == (STEPS, 1)
+    assert STEPS <= (tmp_path / "passes").stat().st_size <= STEPS + 1  # the pass that the stop has interrupted
+    assert len(_events(job, Kind.RUN_STARTED)) == 2
+
+
+@pytest.mark.long
+def test_training_that_has_used_up_its_timeouts_saves_and_fails(executor, tmp_path):
+    executor._executor.max_num_timeout = 0
+    job = start_training(executor, tmp_path, "on_save", 1)
+    job._interrupt()
+    assert "Job not requeued because: timed-out too many times" in str(job.exception())
+    assert list(tmp_path.glob("step-*.pt"))
 
 
 @pytest.mark.parametrize("checkpointed", [False, True])

@@ -115,10 +115,10 @@ def test_ranks_write_to_storage_if_no_controller_is_left_to_have_the_keepers_wri
         (rank,) = cluster.ranks(0)
         write = JitWrites.write
 
-        async def write_with_an_armed_rank(self, **options):
+        async def write_with_an_armed_rank(self, *arguments):
             self._armed.add(0)
             self._socket = SimpleNamespace(send=lambda _, command: commands.append(command))
-            await write(self, **options)
+            await write(self, *arguments)
 
         monkeypatch.setattr(JitWrites, "write", write_with_an_armed_rank)
         if not has_controller:

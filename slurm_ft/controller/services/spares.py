@@ -16,7 +16,7 @@ from slurm_ft.core.link_blame import retry_delay
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.launch.base import JobAllocation, Launcher
-from slurm_ft.launch.health_check import check_host
+from slurm_ft.launch.health_check import check_host, confirm_timeout
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.slurm.client import JobView, SlurmClient
@@ -25,7 +25,7 @@ from slurm_ft.slurm.hostlist import expand
 from slurm_ft.util.own_python import own_python
 
 CHECK_SECONDS = 50.0
-"""Timeout of one health check. Slurm kills its job step after a minute."""
+"""Timeout of one health check. A second try gets twice as long, and Slurm kills its job step after two minutes."""
 POLL_INTERVAL = 0.5
 FIRST_PROBE_DELAY = 10.0
 """Seconds from the loss of a node to the first probe. Each failed probe doubles the delay, up to MAX_BACKOFF."""
@@ -65,7 +65,9 @@ class SpareWatch:
         if command is None:
             return
         argv, environ = command
-        error = await check_host(argv, {**environ, env.KEEPER_MODE: self._keeper}, CHECK_SECONDS)
+        environ = {**environ, env.KEEPER_MODE: self._keeper}
+        error = await check_host(argv, environ, CHECK_SECONDS)
+        error = await confirm_timeout(error, argv, environ, 2 * CHECK_SECONDS)
         state = self._state()
         if host not in state.spares:  # a replica took it during the check
             return

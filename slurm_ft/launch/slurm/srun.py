@@ -38,7 +38,8 @@ from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.keeper import start_service
 from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
 from slurm_ft.launch.slurm.srun_command import (
-    PROBE_OPTIONS,
+    INDEPENDENT_TASKS,
+    NO_FABRIC,
     helper_argv,
     keeper_argv,
     step_argv,
@@ -131,7 +132,9 @@ class SrunLauncher(Launcher):
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         self._budget.spend(SRUN_RPCS)
         name = f"sft-check-{host}"
-        argv = helper_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
+        # The standby agent's job step on this node keeps its VNI and the card's settings only if no other has one.
+        options = (*self.allocation.gpus, NO_FABRIC, "--time=2", *INDEPENDENT_TASKS)
+        argv = helper_argv(self.allocation, name, [host], check_argv(command), *options)
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
     def adopt(self, request: Launchable, pid: int) -> SrunStep:

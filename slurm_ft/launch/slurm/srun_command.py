@@ -22,8 +22,8 @@ from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import compress
 
 JOB_ID_VARIABLES = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
-INHERITED_VARIABLES = SLURM_CONF_VARS | JOB_ID_VARIABLES
-"""The Slurm variables that srun needs to find the cluster and the job.
+INHERITED_VARIABLES = SLURM_CONF_VARS | JOB_ID_VARIABLES | {"SLURM_NETWORK"}
+"""The Slurm variables that srun needs to find the cluster and the job, and to request Slingshot's VNIs.
 
 SLURM_HET_SIZE tells srun that the job is heterogeneous, so that it selects the first component.
 """

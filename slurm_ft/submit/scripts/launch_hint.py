@@ -160,6 +160,8 @@ def _obstacle(item: CandidateCommand, count: int) -> str:
             "slurm-ft does not pass stdin to the ranks: move the program and its input into a script, start that with "
             "`srun bash node.sh`, and submit again"
         )
+    if advice := wrappers.cleared_environment_advice(item.command.argv, item.command.variables):
+        return f"{advice}; then submit again"
     for name in map(detect_launcher, item.programs):
         if name and name not in SUPPORTED_LAUNCHERS:
             return (

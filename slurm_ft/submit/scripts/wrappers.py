@@ -5,6 +5,7 @@ The result only selects defaults and hints. The launcher's options are interpret
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,16 +23,21 @@ WRAPPERS = names(
 )
 """Programs that run a command from their arguments."""
 NEED_SUBCOMMAND = names("uv poetry pixi pipenv pdm conda mamba micromamba")
+CLEARING_OPTION = re.compile(r"--(cleanenv|containall|compat)|-[ciepfuw]*[eC][Cciepfuw]*")
 SOURCES = ("source", ".")
 MAX_DEPTH = 4
 MAX_SCRIPT_BYTES = 1 << 18
 
 
 class Program(NamedTuple):
-    """A program's arguments. It is `conditional` if a script runs it only in a branch or a function."""
+    """A program's arguments. It is `conditional` if a script runs it only in a branch or a function.
+
+    `cleared_by` is the option with which a container starts it without the job's environment, or ''.
+    """
 
     argv: tuple[str, ...]
     conditional: bool = False
+    cleared_by: str = ""
 
 
 def called_script(argv: Sequence[str]) -> str:
@@ -73,7 +79,9 @@ def programs(argv: Sequence[str], variables: Mapping[str, str], depth: int = 0) 
     if name in WRAPPERS and (name not in NEED_SUBCOMMAND or "run" in argv):
         for rest in (argv[index:] for index in range(1, len(argv))):
             if is_python(rest[0]) or detect_launcher(rest) or _inline_script(rest) or called_script(rest):
-                yield from programs(rest, variables, depth)
+                option = _clearing_option(argv[: len(argv) - len(rest)])
+                for program in programs(rest, variables, depth):
+                    yield program._replace(cleared_by=option or program.cleared_by)
                 return
     direct = is_python(name) or detect_launcher(argv)  # pyenv and conda may install these as shell scripts
     text = None if direct else _inline_script(argv) or read_script(called_script(argv))
@@ -85,7 +93,24 @@ def programs(argv: Sequence[str], variables: Mapping[str, str], depth: int = 0) 
     for command in shell.commands(text, variables):
         expanded = [item for arg in command.argv for item in (passed if arg == "$@" else [arg])]
         for program in programs(expanded, command.variables, depth + 1):
-            yield Program(program.argv, program.conditional or command.conditional)
+            yield program._replace(conditional=program.conditional or command.conditional)
+
+
+def _clearing_option(wrapper: Sequence[str]) -> str:
+    """Returns the option with which Apptainer drops the environment, or ''. Other wrappers may precede it."""
+    apptainer = itertools.dropwhile(lambda word: PurePath(word).name not in ("apptainer", "singularity"), wrapper)
+    return next((word for word in apptainer if CLEARING_OPTION.fullmatch(word)), "")
+
+
+def cleared_environment_advice(argv: Sequence[str], variables: Mapping[str, str]) -> str:
+    """Returns advice if the command's own container hides slurm-ft from the program, or ''."""
+    for program in programs(argv, variables):
+        if program.cleared_by:
+            return (
+                f"with `{program.cleared_by}`, the container drops slurm-ft's variables, so the training would be "
+                "unprotected: remove that option, or let `slurm-ft run --image` start the container"
+            )
+    return ""
 
 
 def find_launcher(argv: Sequence[str], variables: Mapping[str, str]) -> tuple[str, ...]:

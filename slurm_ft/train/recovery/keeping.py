@@ -31,7 +31,7 @@ from slurm_ft.train.recovery.script_checkpoints import warn_of_no_record
 from slurm_ft.train.recovery.stored_states import StoredStates
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.monitors import protection
-from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.runtime.stopping import ending, updates
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.codec import UnsupportedValue
@@ -358,10 +358,11 @@ class Kept:
         if self._loop:
             self._loop.before_update()
         self.prepare_update(self.count + 1)
-        with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
-            self.begin()
-            yield
-        self.commit(self.count + 1)
+        with updates.updating():
+            with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
+                self.begin()
+                yield
+            self.commit(self.count + 1)
 
     @property
     def epoch(self) -> int:

@@ -222,6 +222,11 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
     send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
+def current_phase() -> str:
+    """Returns the last argument of `report_phase`, or ""."""
+    return _phase
+
+
 @contextlib.contextmanager
 def saving() -> Iterator[None]:
     """Reports the phase `checkpoint` for a save between two trainings, and then `finished` or `train` again."""

@@ -144,6 +144,8 @@ def test_unusable_srun_option_is_an_error(spec_of, option, message):
         ("run train.py --lr 1", "put `--` in front of your program"),
         ("run --nproc_per_node 8 -- python train.py", "--ranks-per-node"),
         ("submit --nnodes 2 -- python train.py", "--nodes-per-replica"),
+        ("submit --gpus 2 -- python train.py", "--gpus-per-node"),
+        ("titan --help", "slurm-ft run -- titan"),
         ("run --spare 1 -- python train.py", "--spares"),
     ],
 )

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft.agent.health_check import find_problem
 from slurm_ft.controller.services.spares import SpareWatch
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
+from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
 from slurm_ft.launch.base import JobAllocation, Launcher
@@ -77,6 +78,14 @@ def test_no_retry_without_enough_time(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
     run_check(f"echo try >> {tmp_path}/tries; sleep 1; echo slow; exit 1", 1.9)
     assert (tmp_path / "tries").read_text() == "try\n"
+
+
+@pytest.mark.parametrize("first_try", ["sleep 600", "echo ERROR: the check of GPUs timed out after 4 s; exit 1"])
+@pytest.mark.parametrize(("second_try", "reason"), [("sleep 0.3", ""), ("echo ERROR: ill; exit 1", "ill")])
+def test_timeout_is_confirmed_with_more_time(first_try, second_try, reason):
+    host = HostSpec(health_check=f'if [ "$SLURM_FT_SECOND_TRY" ]; then {second_try}; else {first_try}; fi')
+    spec = RunSpec("run", ReplicaSpec(("true",)), host=host, policy=Policy(agent_timeout=0.5))
+    assert asyncio.run(find_problem(spec, "node", recovering=True)) == reason
 
 
 class Watch:
@@ -146,7 +155,7 @@ def test_spare_check_is_a_time_limited_job_step_with_gpus() -> None:
     launcher: Launcher = SrunLauncher(ALLOCATION)
     argv, environ = launcher.health_check_command("node5", "slurm-ft check")
     assert argv[0] == "srun" and argv[-3:] == ["/bin/sh", "-c", "slurm-ft check"]
-    assert {"--jobid=7", "--nodelist=node5", "--nodes=1", "--gres=gpu:8", "--overlap", "--time=1"} <= set(argv)
+    assert {"--jobid=7", "--nodelist=node5", "--nodes=1", "--gres=gpu:8", "--overlap", "--time=2"} <= set(argv)
     assert environ["SLURM_EXIT_ERROR"] == "97"
     assert JobAllocation("7", 4).gpus == ()
 

@@ -23,7 +23,7 @@ def named(site):
         {"RequeueExit": "1-9,76-90"},
         {"SlurmctldParameters": "rl_enable,rl_refill_rate=20"},
         {"DefMemPerCPU": "2000", "ConstrainRAMSpace": "no"},
-        SLINGSHOT | {"SwitchParameters": "vnis=32768-65535,job_vni=user"},
+        SLINGSHOT | {"SwitchParameters": "vnis=32768-65535,job_vni=user,single_node_vni"},
     ],
 )
 def test_harmless_and_overridden_settings_are_not_named(settings):
@@ -44,6 +44,11 @@ def test_harmless_and_overridden_settings_are_not_named(settings):
         ({"MaxStepCount": "100"}, "MaxStepCount=100", "spare_check"),
         ({"SlurmctldParameters": "rl_enable"}, "SlurmctldParameters=rl_enable", "takes 73 s"),
         (SLINGSHOT | {"SwitchParameters": "job_vni=none"}, "SwitchParameters without job_vni", "job_vni=user"),
+        (
+            SLINGSHOT | {"SwitchParameters": "job_vni"},
+            "SwitchParameters without single_node_vni",
+            "single_node_vni=user",
+        ),
     ],
 )
 def test_setting_is_named_with_its_remedy(settings, setting, text):

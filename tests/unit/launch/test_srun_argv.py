@@ -108,12 +108,13 @@ def test_srun_inherits_the_cluster_but_no_options() -> None:
 def test_only_job_steps_that_may_use_the_fabric_get_a_vni() -> None:
     allocation = replace(ALLOCATION, options=("--network", "single_node_vni", "--gpu-bind=none"))
     keepers = KeeperStepRequest(REQUEST.paths, ("a", "b"), 1, 1.0)
-    for argv in (keeper_argv(keepers, allocation), head_argv("a", 2, allocation, []), probe_argv(allocation, "a")):
+    spare_check, _ = SrunLauncher(allocation).health_check_command("a", "true")
+    head = head_argv("a", 2, allocation, [])
+    for argv in (keeper_argv(keepers, allocation), head, probe_argv(allocation, "a"), spare_check):
         assert [arg for arg in argv if "vni" in arg] == ["--network=no_vni"]
         assert "--gpu-bind=none" in argv
-    health_check, _ = SrunLauncher(allocation).health_check_command("a", "true")
-    for argv in (step_argv(REQUEST, allocation), health_check):
-        assert [arg for arg in argv if "vni" in arg] == ["single_node_vni"]
+    assert [arg for arg in step_argv(REQUEST, allocation) if "vni" in arg] == ["single_node_vni"]
+    assert step_environment({"SLURM_NETWORK": "job_vni"}, "")["SLURM_NETWORK"] == "job_vni"
 
 
 def test_no_two_steps_of_a_job_have_the_same_name() -> None:

@@ -395,6 +395,8 @@ def test_small_submitit_job_gets_no_whole_node(entry_point, own, requested):
 def test_variable_of_sbatch_names_the_partition_of_a_submitit_job():
     os.environ["SBATCH_PARTITION"] = "small"
     assert "gpus-per-node" not in start(executor).options
+    os.environ["SBATCH_PARTITION"] = "gpu"  # the site's default
+    assert start(executor).options["gpus-per-node"] == "4"
 
 
 def test_sweep_names_its_defaults_once(capsys):

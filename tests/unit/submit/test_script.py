@@ -105,7 +105,7 @@ def test_lines_are_read_as_sbatch_reads_them() -> None:
                              "requeue": "", "time": "10"}  # fmt: skip
     assert parsed.run_args == ("--replicas=4", "--env", "A=b c", "--min-replicas", "2")
     assert [option.partition("=")[0] for option in missing_options(parsed, 120)] == [
-        "--ntasks-per-node", "--no-kill", "--open-mode", "--signal",
+        "--no-kill", "--open-mode", "--signal",
     ]  # fmt: skip
 
 

@@ -60,11 +60,11 @@ def test_comments_and_blank_lines_do_not_end_the_header(folder: Path) -> None:
 @pytest.mark.parametrize(
     "line",
     ["--tasks-per-node=4", "-n 4", "--ntasks=8 --gpus-per-task=1", "-N 2 -n 8", "--gpus=8 --ntasks-per-gpu=1",
-     "--ntasks-per-socket=4", "--ntasks-per-n=4", "--nodes=2-3"],
+     "--ntasks-per-socket=4", "--ntasks-per-n=4", "--nodes=2-3", "-N 2 -c 7", "-N 2 --gpus-per-node=8"],
 )  # fmt: skip
-def test_ntasks_is_added_only_if_unspecified(folder: Path, line: str) -> None:
+def test_ntasks_is_added_only_if_sbatch_needs_it(folder: Path, line: str) -> None:
     assert "--ntasks-per-node=1" not in submit(folder, f"#!/bin/bash\n#SBATCH {line}\n{RUN}").stdout
-    assert "--ntasks-per-node=1" in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 -c 7\n{RUN}").stdout
+    assert "--ntasks-per-node=1" in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --gpus-per-task=8\n{RUN}").stdout
 
 
 def test_sbatch_variables_override_directives_and_defaults(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +78,7 @@ def test_sbatch_variables_override_directives_and_defaults(folder: Path, monkeyp
         monkeypatch.setenv(name, value)
     result = submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --time=60 --signal=B:USR2@120\n{RUN}")
     call = result.stdout.splitlines()[-1]
-    assert call == "sbatch --parsable --ntasks-per-node=1 --no-kill --open-mode=append job.sbatch"
+    assert call == "sbatch --parsable --no-kill --open-mode=append job.sbatch"
     assert "SLURM_FT_SIGNAL=B:USR1@300" in result.stdout and "runs/mine-%j" in result.stdout
     assert "the time limit is 120 s and the run is warned 300 s before it" in result.stderr
 
@@ -212,6 +212,7 @@ def test_random_input_never_crashes_the_parser() -> None:
         "«exec slurm-ft run --replicas 1 -- »deepspeed --hostfile hosts a.py",
         "«slurm-ft run --replicas 1 --ranks-per-node 1 -- »python pretrain.py\npython plot.py",
         "trap 'rm -r $TMP' EXIT\n«slurm-ft run -- »srun python a.py",
+        "«exec slurm-ft run -- »srun apptainer exec --env A=1 a.sif python a.py -e",
         "«slurm-ft run -- »srun python a.py &\nwait",
         "cat > job.sh <<'EOF'\nsrun python no.py\nEOF\nfor n in 1 2; do\n  «slurm-ft run -- »srun python a.py $n\ndone",
         "if [ $1 ]; then\n «slurm-ft run -- »srun python a.py\nelse\n «slurm-ft run -- »srun python b.py\nfi",
@@ -242,6 +243,8 @@ def test_hint_only_inserts_a_prefix(folder: Path, marked: str) -> None:
         ("srun python a.py\nif then (", "the job has no fault tolerance"),
         ("for n in $nodes; do\n  srun -w $n torchrun t.py &\ndone", "a job has one run at a time"),
         ("mpirun -np 8 python a.py", "cannot run mpirun"),
+        ("srun singularity exec --cleanenv a.sif python a.py", "with `--cleanenv`, the container drops"),
+        ('srun bash -c "apptainer exec -eC a.sif torchrun a.py"', "remove that option"),
         ("composer a.py", "the command uses 1 of 2 nodes"),
         ("srun --environment=x python a.py", "does not support srun's --environment"),
     ],
@@ -356,3 +359,9 @@ def test_called_script_is_checked(folder: Path, outer: str, inner: str, expected
 def test_no_prefix_is_suggested_for_a_command_with_input(folder: Path, line: str, has_input: bool) -> None:
     stderr = submit(folder, f"#!/bin/bash\n#SBATCH -N 2\n{line}\n").stderr
     assert ("does not pass stdin" if has_input else "add the prefix") in stderr
+
+
+def test_no_gpus_give_one_rank(folder: Path) -> None:
+    result = call("submit", "--dry-run", "--gpus-per-node", "0", "--", "python", "-V")
+    assert result.exit_code == 0
+    assert "--gpus-per-node" not in result.stdout

@@ -21,7 +21,7 @@ from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
 from slurm_ft.head.head import HeadLocation
-from slurm_ft.health.slingshot import compare_vnis
+from slurm_ft.health.slingshot import compare_vnis, vni_warning
 from slurm_ft.launch.base import JobAllocation, KeeperStepRequest
 from slurm_ft.launch.slurm.srun_command import head_argv, keeper_argv, srun_argv, step_environment
 from slurm_ft.node.gpu_visibility import shared_vni
@@ -138,8 +138,31 @@ def test_sbatch_network_overrides_the_profile(tmp_path: Path) -> None:
     assert options() == ("--network=disable_rdzv_get,job_vni,single_node_vni", *options(SBATCH_NETWORK="job_vni"))
 
 
+@pytest.mark.parametrize(
+    ("one_node", "two_nodes", "nodes_per_replica", "is_missing"),
+    [
+        pytest.param("$$,9", "$$,9", 1, False, id="both options"),
+        pytest.param("", "$$,9", 1, True, id="job_vni"),
+        pytest.param("", "$$,9", 2, False, id="job_vni for larger replicas"),
+        pytest.param("$$", "$$", 1, True, id="single_node_vni"),
+        pytest.param("", "$$", 1, True, id="no option"),
+        pytest.param("", "$$", 2, True, id="no option for larger replicas"),
+        pytest.param("", "", 1, False, id="no switch plugin"),
+    ],
+)
+def test_run_warns_of_a_missing_vni(one_node, two_nodes, nodes_per_replica, is_missing, tmp_path, monkeypatch):
+    srun = tmp_path / "srun"
+    srun.write_text(f'#!/bin/sh\ncase "$*" in *--nodes=1*) echo {one_node};; *) echo {two_nodes};; esac\n')
+    srun.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    environ = {"SLURM_JOB_ID": "1", "FI_CXI_RDZV_PROTO": "alt_read"}
+    spec = RunSpec("run", ReplicaSpec(("true",), hosts=nodes_per_replica), replicas=2)
+    assert ("#SBATCH --network=job_vni,single_node_vni" in vni_warning(spec, "abcd", environ)) == is_missing
+    assert not vni_warning(RunSpec("run", spec.replica), "abcd", environ)
+
+
 def test_missing_common_vni_suggests_the_network_option() -> None:
-    assert compare_vnis({"a": "", "b": ""}) == compare_vnis({"a": "3,9", "b": "4,9"}) == ""
+    assert compare_vnis({"a": "3,9", "b": "4,9"}) == ""
     assert "--network=job_vni,single_node_vni" in compare_vnis({"a": "3", "b": "4"})
     assert "b: none" in compare_vnis({"a": "3", "b": ""})
     assert shared_vni({"SLINGSHOT_VNIS": "3,9"}) == {"SLINGSHOT_VNIS": "9,3"}

@@ -71,3 +71,12 @@ def test_script(text, code):
 def test_python_api():
     with pytest.raises(UsageError, match=CONFLICT):
         Cluster("local").submit(RunSpec("titan", ReplicaSpec(("titan",))))
+
+
+def test_missing_torchtitan_is_refused_before_the_queue(monkeypatch):
+    monkeypatch.setattr(titan_check, "titan_conflict", lambda: None)
+    monkeypatch.setitem(sys.modules, "torchtitan", None)
+    titan_check.check_titan_versions(ReplicaSpec(("titan",)), {}, ["module load pytorch"])
+    titan_check.check_titan_versions(ReplicaSpec(("titan",)), {}, is_dry_run=True)
+    with pytest.raises(UsageError, match="`titan` needs torchtitan"):
+        titan_check.check_titan_versions(ReplicaSpec(("titan",)), {})

@@ -16,7 +16,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.states import STATES
 from slurm_ft.submit.submitit_files import run_folder
-from slurm_ft.submit.submitit_results import _was_warned
+from slurm_ft.submit.submitit_results import _warning
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA
 from slurm_ft.submitit_plugin.job import FINAL_STATES, JobState, QueueWatcher, SlurmFTJob
 from slurm_ft.submitit_plugin.parameters import build_spec, per_node_parameters
@@ -156,7 +156,7 @@ os.kill(os.getpid(), 9)
 
 def test_task_counts_as_warned_only_after_the_last_stop() -> None:
     def was_warned(*kinds: Kind) -> bool:
-        return _was_warned(Event(0.0, kind, 0, {}) for kind in kinds)
+        return _warning(Event(0.0, kind, 0, {}) for kind in kinds) is not None
 
     save = Kind.SAVE_ASKED
     stop = Kind.STOP_REQUESTED
@@ -181,4 +181,4 @@ def test_interrupt_sends_the_signal_that_the_batch_step_handles(programs, tmp_pa
 
 def test_save_for_lost_nodes_needs_no_request_for_a_requeue() -> None:
     stop = Event(0.0, Kind.STOP_REQUESTED, None, {"reason_code": "nodes_lost"})
-    assert not _was_warned(iter([stop, Event(0.0, Kind.SAVE_ASKED, 0, {})]))
+    assert not _warning(iter([stop, Event(0.0, Kind.SAVE_ASKED, 0, {})]))

@@ -35,7 +35,7 @@ def test_pattern(tmp_path, monkeypatch, first, later, content, pattern):
 
 def test_statement_suggests_the_pattern_and_no_resume_flag():
     lines = assess([StateDescription(), StateDescription(pattern="ckpt_{step}.pt")], Setup(ranks=2)).lines()
-    assert "(pass --checkpoints 'ckpt_{step}.pt', and --resume-args with its own option for resuming" in lines[1]
+    assert "; pass --checkpoints 'ckpt_{step}.pt', and --resume-args with its own option for resuming" in lines[1]
 
 
 def test_checkpoint_is_told_from_other_files_and_followed_to_its_name(tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ import atexit
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
@@ -28,6 +28,7 @@ REPORT_INTERVAL = 0.5
 _writers: list[Writer] = []
 _early_writers: dict[Writer, Callable[[], None]] = {}
 _before_stop: list[Callable[[], None]] = []
+_send_deferred_signal: list[Callable[[], None]] = []
 _lock = threading.Lock()
 _command_lock = threading.Lock()
 _result: dict[str, Any] = {}
@@ -56,6 +57,17 @@ def call_before_stop(callback: Callable[[], None]) -> None:
     progress.COMMANDS["jit"] = _on_command
     atexit.register(_wait_for_command)
     _send("listening")
+
+
+def accept_deferred_signal(send: Callable[[], None]) -> None:
+    """Has the agent hold the save signal back while slurm-ft has a state of this node to store.
+
+    Once that is done, `send()` takes the place of the `call_before_stop` callbacks. The agent waits.
+    """
+    _send_deferred_signal[:] = [send]
+    progress.COMMANDS["jit"] = _on_command
+    atexit.register(_wait_for_command)
+    progress.send("defers_signal")
 
 
 def prepare_for_stop() -> None:
@@ -90,22 +102,21 @@ def _on_command(command: Mapping[str, Any]) -> None:
     if command.get("to_storage"):
         keeper_request.forget_lasting_keeper()
     with _command_lock:
-        write_now(is_final=True)
+        write_now(then=_send_deferred_signal if command.get("signal") else _before_stop)
 
 
 def _write_in_background() -> None:
     threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start()
 
 
-def write_now(is_final: bool = False) -> None:
-    """Writes the checkpoints of this process, once, and reports the result. With `is_final`, the rank is ending."""
+def write_now(then: Sequence[Callable[[], None]] = ()) -> None:
+    """Writes the checkpoints of this process, once, and reports the result after the callbacks `then`."""
     _send("writing")
     with _lock:
         if not _result:
             _result.update(_write())
-    if is_final:
-        for callback in _before_stop:
-            callback()
+    for callback in then:
+        callback()
     _send("done", **_result)
 
 

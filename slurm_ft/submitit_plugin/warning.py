@@ -1,0 +1,91 @@
+"""Gives a task submitit's signal at a moment at which it does no harm.
+
+On that signal, task 0 calls the function's `checkpoint` method, requests a requeue, and raises SystemExit wherever its
+main thread is. So the handler waits for the end of an update.
+
+A rank whose state slurm-ft stores gets the signal only after that, as the last part of its just-in-time checkpoint
+(agent/checkpoints.py). If there is no time or no safe moment for it, the batch step requeues the same call
+(submit/submitit_results.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.submit.submitit_files import RequeueTerms
+from slurm_ft.train.recovery.jit import trigger
+from slurm_ft.train.recovery.saver import local_saver
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.stopping import updates
+from slurm_ft.util import private
+from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.files import read_json, write_json
+
+RETRY_INTERVAL = 0.02
+PATIENCE = 15.0
+"""Seconds for which a deferred signal may wait for a safe moment, or for a handler of the script's to end the task."""
+
+
+def share_terms(file: Path, submission: Any, is_writer: bool) -> None:
+    """Records the terms of a call, or else takes over the timeouts that the batch step has counted for it since."""
+    if refreshed(file).exists():
+        submission._timeout_countdown = RequeueTerms(**read_json(file)).timeouts_left
+    elif is_writer:
+        private.make_folder(file.parent)
+        terms = RequeueTerms(hasattr(submission.function, "checkpoint"), submission._timeout_countdown)
+        write_json(file, asdict(terms))
+
+
+class WarningSignal:
+    """Create it in the main thread. `terms` is the file that lets the batch step requeue the same call."""
+
+    def __init__(self, signum: int, terms: Path) -> None:
+        self._signum = signum
+        self._terms = terms
+        self._is_deferred = False
+        self._began = threading.Event()
+        self._ended = threading.Event()
+
+    def install(self, handler: Callable[..., None] | None) -> None:
+        """Takes submitit's handler in task 0. In the other tasks it only logs, and so needs no care."""
+        trigger.accept_deferred_signal(self._send if handler else self._send_at_once)
+        if handler:
+            updates.watch()
+            signal.signal(self._signum, lambda *arguments: self._handle(handler, *arguments))
+
+    def _send_at_once(self) -> None:
+        signal.pthread_kill(threading.main_thread().ident or 0, self._signum)
+
+    def _send(self) -> None:
+        self._is_deferred = True
+        self._send_at_once()
+        if self._began.wait(PATIENCE):
+            self._ended.wait()  # the agent limits this to the timeout `jit`
+
+    def _handle(self, handler: Callable[..., None], *arguments: object) -> None:
+        if self._is_busy():
+            retry = threading.Timer(RETRY_INTERVAL, self._send_at_once)
+            retry.daemon = True
+            retry.start()
+            return
+        self._began.set()
+        try:
+            handler(*arguments)
+        except Exception:  # submitit has refused the requeue, or the method has failed
+            with contextlib.suppress(OSError):
+                self._terms.unlink()
+            raise
+        finally:
+            self._ended.set()
+
+    def _is_busy(self) -> bool:
+        """A script may never end the phase `checkpoint`, so only a signal that can be done without waits for that."""
+        saver = local_saver()
+        is_saving = progress.current_phase() == "checkpoint" or bool(saver and saver.answering)
+        return updates.is_updating() or (self._is_deferred and is_saving)

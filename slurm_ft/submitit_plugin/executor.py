@@ -43,9 +43,9 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
     shows it.
 
     The settings apply where you set no parameter, including `partition`, `time` and `gpus_per_node`. A job that names
-    its own partition, GPUs, CPUs, memory or `gres` gets no `gpus_per_node`, `cpus_per_node` or `mem` from the settings,
-    and no such size or `--exclusive` from `sbatch_args` and `srun_args`. Naming only `nodes`, `tasks_per_node` or
-    `constraint` keeps these defaults. The submission prints which options were applied.
+    GPUs, CPUs, memory, `gres` or a partition other than the default gets no `gpus_per_node`, `cpus_per_node` or `mem`
+    from the settings, and no such size or `--exclusive` from `sbatch_args` and `srun_args`. Naming only `nodes`,
+    `tasks_per_node` or `constraint` keeps these defaults. The submission prints which options were applied.
 
     By default, all tasks start as one replica, and are relaunched as one replica per node if they create a torchft
     Manager. Setting a layout parameter avoids this restart, and enables hang detection. The spares are taken from the

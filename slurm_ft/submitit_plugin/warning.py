@@ -69,6 +69,8 @@ class WarningSignal:
             self._ended.wait()  # the agent limits this to the timeout `jit`
 
     def _handle(self, handler: Callable[..., None], *arguments: object) -> None:
+        if updates.call_after_block(self._send_at_once):
+            return
         if self._is_busy():
             retry = threading.Timer(RETRY_INTERVAL, self._send_at_once)
             retry.daemon = True
@@ -88,4 +90,4 @@ class WarningSignal:
         """A script may never end the phase `checkpoint`, so only a signal that can be done without waits for that."""
         saver = local_saver()
         is_saving = progress.current_phase() == "checkpoint" or bool(saver and saver.answering)
-        return updates.is_updating() or (self._is_deferred and is_saving)
+        return updates.is_in_optimizer() or (self._is_deferred and is_saving)

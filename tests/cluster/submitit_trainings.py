@@ -33,15 +33,19 @@ class Training(submitit.helpers.Checkpointable):
         return model.weight.item(), self.checkpoints
 
 
+def _requeues():
+    return int(os.environ.get("SLURM_RESTART_COUNT", "0"))
+
+
 def _record_pass():
     if submitit.JobEnvironment().global_rank == 0:
-        with Path("passes").open("a") as file:
+        with Path(f"passes-{_requeues()}").open("a") as file:
             file.write("x")
 
 
 def _dawdle():
     """Makes the first job last until its warning."""
-    if os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
+    if not _requeues():
         time.sleep(0.5)
 
 

@@ -121,10 +121,10 @@ def test_checkpointed_function_resumes_after_preemption(executor: Any, devcluste
 def start_training(executor, folder, kind, ranks, **parameters):
     """Returns the job once it trains."""
     if kind == "replicas":
-        parameters |= {"nodes": 2, "slurm_ft_replicas": 2}
+        parameters |= {"nodes": 2, "slurm_ft_nodes_per_replica": 1}
     executor.update_parameters(timeout_min=9, tasks_per_node=ranks, **parameters)
     job = executor.submit(Training(kind, folder))
-    passes = folder / "passes"
+    passes = folder / "passes-0"
     wait_until(lambda: passes.exists() and passes.stat().st_size > STEPS_BEFORE_WARNING, 2 * STARTUP, "it trains")
     return job
 
@@ -136,7 +136,7 @@ def test_time_limit_continues_the_training(executor, tmp_path, kind, ranks):
     job = start_training(executor, tmp_path, kind, ranks)
     job._interrupt()
     assert job.results()[0] == (STEPS, 1)
-    assert STEPS <= (tmp_path / "passes").stat().st_size <= STEPS + 1  # the pass that the stop has interrupted
+    assert (tmp_path / "passes-1").stat().st_size <= STEPS - STEPS_BEFORE_WARNING
     assert len(_events(job, Kind.RUN_STARTED)) == 2
 
 

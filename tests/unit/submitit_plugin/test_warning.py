@@ -37,14 +37,15 @@ def test_handler_waits_for_the_end_of_an_update(tmp_path, monkeypatch):
     monkeypatch.setattr(updates, "watch", lambda: None)
     calls = []
     before = signal.getsignal(signal.SIGUSR2)
-    warning.WarningSignal(signal.SIGUSR2, tmp_path / "terms").install(lambda *_: calls.append(updates.is_updating()))
+    warning.WarningSignal(signal.SIGUSR2, tmp_path / "terms").install(lambda *_: calls.append("handler"))
     try:
         with updates.updating():
             signal.raise_signal(signal.SIGUSR2)
-        wait_until(lambda: calls, what="the handler has run")
+            calls.append("end of the update")
+        wait_until(lambda: len(calls) == 2, what="the handler has run")
     finally:
         signal.signal(signal.SIGUSR2, before)
-    assert calls == [False]
+    assert calls == ["end of the update", "handler"]
 
 
 @pytest.mark.parametrize(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from slurm_ft.train.patches import observer
 
 _is_in_optimizer = False
 _open_blocks = 0
+_after_block: list[Callable[[], None]] = []
 
 
 def watch() -> None:
@@ -30,7 +31,16 @@ def updating() -> Iterator[None]:
         yield
     finally:
         _open_blocks -= 1
+    if _after_block and not _open_blocks:
+        _after_block.pop()()
 
 
-def is_updating() -> bool:
-    return _is_in_optimizer or _open_blocks > 0
+def call_after_block(callback: Callable[[], None]) -> bool:
+    """Calls `callback` when the open `updating` block has succeeded. Returns False if there is no such block."""
+    if _open_blocks:
+        _after_block[:] = [callback]
+    return _open_blocks > 0
+
+
+def is_in_optimizer() -> bool:
+    return _is_in_optimizer

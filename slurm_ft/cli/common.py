@@ -19,9 +19,11 @@ from slurm_ft.settings import config
 
 PARAMETERS = {"runs": ("runs", "runs_folder")}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""
+GPUS_HINT = "write `#SBATCH --gpus-per-node=N` in a script; with `slurm-ft submit`, use --gpus-per-node"
 FOREIGN_OPTIONS = {
     "--array": "write `#SBATCH --array=...` in the job's script; see `slurm-ft docs jobs job-arrays`",
-    "--gpus": "write `#SBATCH --gpus-per-node=N` in a script; with `slurm-ft submit`, use --gpus-per-node",
+    "--gpus": GPUS_HINT,
+    "-G": GPUS_HINT,
     "--nodes": "write `#SBATCH --nodes=N` in a script; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
     "--nnodes": "a run trains on all nodes of its job; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
     "--nproc-per-node": "each GPU gets one rank; for another number, use --ranks-per-node",

@@ -99,7 +99,7 @@ def _warning(events: Iterator[Event]) -> _Warning | None:
             reason = None
             is_warned = False
             was_deferred = False
-        elif event.kind is Kind.STOP_REQUESTED:
+        elif event.kind is Kind.STOP_REQUESTED and reason is not Reason.PREEMPTED:  # its SIGTERM may follow
             reason = get_reason(event.data)
         elif event.kind is Kind.SAVE_ASKED and event.replica == 0:
             is_warned = reason not in (None, Reason.NODES_LOST)

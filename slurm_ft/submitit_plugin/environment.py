@@ -99,7 +99,10 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
             on_warning = next_attempt.yielding_to(on_warning)
         if env.RUN not in os.environ:
             return
-        terms = terms_file(os.environ[env.RUN], final.submitted_pickle)
+        has_timed_out = handler.has_timed_out
+        run = os.environ[env.RUN]
+        handler.has_timed_out = lambda: has_timed_out() and not warning.is_preempted(run)
+        terms = terms_file(run, final.submitted_pickle)
         with contextlib.suppress(OSError):  # without the file, only the task itself can request a requeue
             warning.share_terms(terms, submission, is_writer=self.global_rank == 0)
         warning.WarningSignal(self._usr_sig(), terms).install(on_warning if self.global_rank == 0 else None)

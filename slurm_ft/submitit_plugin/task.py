@@ -78,14 +78,20 @@ def _exit_on_manager_init(module: Any, marker: Path, tee: Tee) -> None:
 def _patch_export() -> None:
     """Patches TorchDistributedEnvironment.export, which fails if the torchrun variables are already set.
 
-    The agent always sets them. Its MASTER_ADDR is kept, because that address is known to be reachable.
+    The agent always sets them. Its MASTER_ADDR is kept, because that address is known to be reachable. So are its
+    numbers of the ranks if there are several replicas, each of which has a process group of its own.
     """
     original = TorchDistributedEnvironment.export
     master = os.environ["MASTER_ADDR"]
-    ranks = os.environ["WORLD_SIZE"]
+    rank = int(os.environ["RANK"])
+    ranks = int(os.environ["WORLD_SIZE"])
+    has_replicas = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1")) > 1
 
     def export(self: Any, set_cuda_visible_devices: bool = True, overwrite: bool = True) -> Any:
-        if ranks == str(self.world_size):
+        if has_replicas:
+            self.rank = rank
+            self.world_size = ranks
+        if ranks == self.world_size:
             self.master_addr = master
         return original(self, set_cuda_visible_devices, overwrite=True)
 

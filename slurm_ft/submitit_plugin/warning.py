@@ -13,11 +13,16 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core.events import Kind, get_reason
+from slurm_ft.core.reasons import Reason
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.submitit_files import RequeueTerms
 from slurm_ft.train.recovery.jit import trigger
 from slurm_ft.train.recovery.saver import local_saver
@@ -28,6 +33,8 @@ from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
 RETRY_INTERVAL = 0.02
+REASON_TIMEOUT = 3.0
+"""Seconds for the controller to ask Slurm why the job has got SIGTERM."""
 PATIENCE = 15.0
 """Seconds for which a deferred signal may wait for a safe moment, or for a handler of the script's to end the task."""
 
@@ -40,6 +47,31 @@ def share_terms(file: Path, submission: Any, is_writer: bool) -> None:
         private.make_folder(file.parent)
         terms = RequeueTerms(hasattr(submission.function, "checkpoint"), submission._timeout_countdown)
         write_json(file, asdict(terms))
+
+
+def is_preempted(run: str) -> bool:
+    """Returns whether the run is known to stop for a preemption.
+
+    submitit takes any signal late in a job for the time limit. It would report a failure, while Slurm requeues the job.
+    """
+    deadline = time.monotonic() + REASON_TIMEOUT
+    stop = _last_stop(run)
+    while stop.get("code") == 128 + signal.SIGTERM and time.monotonic() < deadline:
+        time.sleep(REASON_TIMEOUT / 10)
+        stop = _last_stop(run)
+    return get_reason(stop) is Reason.PREEMPTED
+
+
+def _last_stop(run: str) -> Mapping[str, Any]:
+    """Returns the data of this job's last request to stop, or {}. A preemption explains the SIGTERM that follows."""
+    stop: Mapping[str, Any] = {}
+    with contextlib.suppress(OSError):
+        for event in read(RunPaths(run).events):
+            if event.kind is Kind.RUN_STARTED:
+                stop = {}
+            elif event.kind is Kind.STOP_REQUESTED and get_reason(stop) is not Reason.PREEMPTED:
+                stop = event.data
+    return stop
 
 
 class WarningSignal:

@@ -58,6 +58,7 @@ def _loss(model):
 def _distributed(model):
     import torch
 
+    submitit.helpers.TorchDistributedEnvironment().export(set_cuda_visible_devices=False)
     torch.distributed.init_process_group("gloo")
     return torch.nn.parallel.DistributedDataParallel(model), torch.optim.SGD(model.parameters(), lr=1.0)
 

@@ -230,6 +230,7 @@ def ordinary_tables(folder):
         "r_names.csv": '"text"\n"Mazda RX4","a"\n"Valiant","b"\n',
         "r_unquoted.tsv": "title\ttext\n1\tA title\ta\n2\tA title\tb\n",
         "pandas.csv": "id,text\n5,7,a\n0,8,b\n",
+        "pandas_dates.csv": "text\n2024-01-01,a\n2024-01-02 10:00:00,b\n",
         "pandas_one_column.csv": "text\n0,a\n1,\n2,b\n",
         "pandas_named_rows.csv": 'title,text\nx,"Yes, we can",a\ny,No,b\n',
         "pandas_named_ids.tsv": "id\ttext\n0\tdoc-1\ta\n1\tdoc-2\tb\n",
@@ -258,7 +259,7 @@ def empty_cells_keep_their_place(folder):
 
 
 def misread_tables(folder):
-    either = "the rows have either names or an unquoted separator"
+    either = "the rows have either names or an extra separator"
     tables = {
         "text\nHello, world\n": either,
         "text\nHello,world\nBye,all\n": either,
@@ -270,6 +271,7 @@ def misread_tables(folder):
         'title,text\n"Heroes,the "best" one\n': "row 1: a field starts with a quote",
         'title,text\n"Heroes,a\nThe "best",b\n': "row 1: a field starts with a quote",
         'id,text\n1,"Yes" she said\n': "row 1: a field starts with a quote",
+        "id\ttext\n1\ta, b\n": "is separated by",
         "Text,TEXT\na,b\n": "there is no column 'text'",
         "id,text\n1,\n": "no text",
     }

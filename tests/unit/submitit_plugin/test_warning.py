@@ -7,12 +7,15 @@ import pytest
 from submitit.core.utils import JobPaths
 
 from slurm_ft.agent.checkpoints import NodeCheckpoints
+from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.submitit_files import RequeueTerms, terms_file
 from slurm_ft.submit.submitit_results import _claim_same_call
 from slurm_ft.submitit_plugin import warning
 from slurm_ft.train.runtime.stopping import updates
 from slurm_ft.util.files import write_json
+from tests.histories import History, write_run
 from tests.waiting import wait_until
 
 
@@ -66,3 +69,10 @@ def test_same_call_is_requeued_by_submitits_rules(tmp_path, terms, is_preemption
         file.parent.mkdir(parents=True)
         write_json(file, asdict(terms))
     assert [_claim_same_call(paths, task, is_preemption) for _ in requeues] == requeues
+
+
+@pytest.mark.parametrize(("reason", "expected"), [(Reason.PREEMPTED, True), (Reason.OTHER, False)])
+def test_late_preemption_is_no_timeout(tmp_path, reason, expected):
+    history = History(1).at(1.0, Kind.STOP_REQUESTED, why="a signal", reason_code=reason.value)
+    history.at(1.1, Kind.STOP_REQUESTED, why="another signal", reason_code=Reason.OTHER.value)
+    assert warning.is_preempted(str(write_run(tmp_path, history.sorted()).root)) == expected

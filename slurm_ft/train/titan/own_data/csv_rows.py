@@ -29,6 +29,7 @@ ROW_NAMES_HINT = (
 SAMPLE_ROWS = 1000
 """The first rows, which decide whether a file has row names."""
 QUOTED_FIELD = re.compile(r'"[^"]*(?:""[^"]*)*"\s*')
+NUMBER_OR_DATE = re.compile(r"\d[-\d.: T+]*")
 ID_COLUMN = re.compile(r"(.*[\W_])?(id|idx|index|number)", re.IGNORECASE)
 
 
@@ -85,6 +86,7 @@ def _faults(file: files.DataFile, separator: str, column: str | None) -> Iterato
     header = next(rows, None)
     if header is None:
         return
+    _check_separator(file, header, separator, column)
     sample = list(itertools.islice(rows, SAMPLE_ROWS))
     row_names = _count_row_names(file, header, sample, separator)
     width = row_names + len(header.fields)
@@ -102,6 +104,16 @@ def _faults(file: files.DataFile, separator: str, column: str | None) -> Iterato
             yield files.BadRecord(cause, QUOTING_HINT)
         else:
             yield None
+
+
+def _check_separator(file: files.DataFile, header: _Row, separator: str, column: str | None) -> None:
+    """Raises UsageError for a header that only has the column if it is divided in another way."""
+    if len(header.fields) > 1 or matching_name(column, header.fields):
+        return
+    for other in ",\t|".replace(separator, ""):
+        if matching_name(column, header.fields[0].split(other)):
+            hint = "use commas in a .csv file, and tabs in a .tsv file"
+            raise UsageError(f"{file.path} is separated by {other!r} instead of {separator!r}", hint)
 
 
 def _describe_width(row: _Row, header: _Row) -> str:
@@ -140,7 +152,7 @@ def _count_row_names(file: files.DataFile, header: _Row, sample: Sequence[_Row],
     if extra <= 0 or not have_same_width:
         return 0
     if not _start_with_names(rows, header, separator, extra):
-        cause = f"{_describe_width(sample[0], header)}, so the rows have either names or an unquoted separator"
+        cause = f"{_describe_width(sample[0], header)}, so the rows have either names or an extra separator"
         raise UsageError(f"{file.path}, line {sample[0].line}: {cause}", ROW_NAMES_HINT)
     return extra
 
@@ -154,7 +166,7 @@ def _start_with_names(rows: Sequence[_Row], header: _Row, separator: str, extra:
     if quotes_strings or quotes_separators:
         return True
 
-    are_numbered = all(row.fields[0].isdigit() for row in rows)
+    are_numbered = all(NUMBER_OR_DATE.fullmatch(row.fields[0]) for row in rows)
     has_cut_sentence = separator != "\t" and any(field.startswith(" ") for row in rows for field in row.fields)
     # The numbers may be the header's first column, unless that has other values that can be IDs.
     other_ids = {row.fields[extra] for row in rows if " " not in row.fields[extra]}

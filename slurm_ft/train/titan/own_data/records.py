@@ -90,6 +90,8 @@ def naming_damage(file: DataFile) -> Iterator[None]:
     except MemoryError:
         hint = "split its longest records, convert it to JSONL, or raise the memory limit"
         raise UsageError(f"cannot read {file.path}: a record is too long for this process's memory", hint) from None
+    except UnicodeDecodeError as failure:
+        raise UsageError(f"cannot read {file.path}: {failure}", "save the file as UTF-8") from None
     except (OSError, EOFError, ValueError, csv.Error, zlib.error, lzma.LZMAError) as failure:
         if isinstance(failure, UsageError) or getattr(failure, "errno", None):  # a storage outage may pass
             raise

@@ -34,7 +34,7 @@ from slurm_ft.util.files import read_json, write_json
 
 RETRY_INTERVAL = 0.02
 REASON_TIMEOUT = 3.0
-"""Seconds for the controller to ask Slurm why the job has got SIGTERM."""
+"""Seconds for the controller to log the stop, and to ask Slurm why the job has got SIGTERM."""
 PATIENCE = 15.0
 """Seconds for which a deferred signal may wait for a safe moment, or for a handler of the script's to end the task."""
 
@@ -55,11 +55,12 @@ def is_preempted(run: str) -> bool:
     submitit takes any signal late in a job for the time limit. It would report a failure, while Slurm requeues the job.
     """
     deadline = time.monotonic() + REASON_TIMEOUT
-    stop = _last_stop(run)
-    while stop.get("code") == 128 + signal.SIGTERM and time.monotonic() < deadline:
-        time.sleep(REASON_TIMEOUT / 10)
+    while True:
         stop = _last_stop(run)
-    return get_reason(stop) is Reason.PREEMPTED
+        is_explained = bool(stop) and stop.get("code") != 128 + signal.SIGTERM
+        if is_explained or time.monotonic() >= deadline:
+            return get_reason(stop) is Reason.PREEMPTED
+        time.sleep(REASON_TIMEOUT / 10)
 
 
 def _last_stop(run: str) -> Mapping[str, Any]:

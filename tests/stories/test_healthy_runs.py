@@ -146,6 +146,10 @@ def test_replica_that_wants_a_step_more_than_its_finished_peer_does_not_hold_the
         assert training.cluster.events(Kind.RUN_ENDED)
 
 
+def test_long_wait_for_the_last_quorum_is_not_taken_for_a_hopeless_one():
+    play(9300384, without_faults(9300384, draw(9300384)))
+
+
 def test_last_line_names_a_repetition_while_the_peer_is_still_running(monkeypatch):
     finish = loops.Loop.finish
 

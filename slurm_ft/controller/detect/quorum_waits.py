@@ -60,6 +60,7 @@ class QuorumWaits:
         self._min_replicas = policy.min_replicas
         self._stop_wait = STOP_SHARE * policy.save_within
         self._finish_grace = policy.finish_grace
+        self._too_few_since = math.inf  # for a quorum, after the end of the training
         self._timed_out_quorum: int | None = None  # the last in which a collective has timed out
         self.activities: dict[int, Activity] = {}
         self._evaluations = Evaluations(policy, supervisor, self.activities)
@@ -160,10 +161,13 @@ class QuorumWaits:
         members = sum(not state.replicas[number].has_left for number in state.running)
         if members >= state.required_replicas(self._min_replicas):
             return
+        # An earlier wait says nothing, and the heartbeat that reports its end may not have arrived yet.
+        self._too_few_since = min(self._too_few_since, now)
         for number in asking:
             replica = state.replicas[number]
-            trains = replica.is_donor and ORDINARY_PHASES.issuperset(replica.phases.values())
-            if trains and now - self.activities[number].asked_at >= self._finish_grace:
+            trains = replica.is_donor and not replica.has_left and ORDINARY_PHASES.issuperset(replica.phases.values())
+            waited = now - max(self.activities[number].asked_at, self._too_few_since)
+            if trains and waited >= self._finish_grace:
                 minimum = state.describe_minimum(self._min_replicas)
                 what = f"it wants another sync step, but its peers have finished and {minimum}"
                 self._supervisor.record(Kind.RANK_FAILED, number, attempt=replica.attempt, rank=None, what=what)

@@ -87,9 +87,12 @@ SECOND_RESULT = (
 # The last holder of a state ends, although no fault has killed it. The best other copy is `lost_steps` behind.
 
 
-def no_writer_left(judge, *_):
+def no_writer_left(judge, holder=None, *_):
     """Three writes have failed, or one in each replica that had the state and no other fault. A script with its own
-    Manager has only one writer."""
+    Manager has only one writer. So has a run whose first write hangs before any peer has joined."""
+    is_alone = holder and not any(each.state.step for each in judge.attempts.values() if each is not holder)
+    if is_alone and any(fault.kind == "hung-mount" and fault.host in holder.hosts for fault in judge.faults):
+        return True
     failed = judge.failed_writes
     if not failed or len(failed) > saves.MAX_REPEATS or judge.training.script.has_own_manager:
         return bool(failed)

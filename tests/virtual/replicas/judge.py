@@ -129,7 +129,15 @@ class Judge:
 
     def check_progress(self):
         stalled = self._kernel.now - max(self.committed_at.values())
-        assert stalled < MAX_STALL + self.training.script.longest_pause, "the run neither commits nor ends"
+        limit = MAX_STALL + self.training.script.longest_pause
+        if stalled >= limit and self._is_in_outage():
+            limit += self.cluster.spec.policy.outage_timeout
+        assert stalled < limit, "the run neither commits nor ends"
+
+    def _is_in_outage(self):
+        """Returns whether a link is dead, and the controller has said that it waits for the outage timeout."""
+        texts = (event.data["text"] for event in self.cluster.events(Kind.NOTE))
+        return bool(self.training.links.dead) and any("keep their state and retry" in text for text in texts)
 
     def _check_bystanders(self):
         """A single kill makes no other replica crash, and neither does a delay."""
@@ -156,6 +164,8 @@ class Judge:
             return
         assert code == 0, f"a healthy run exits with {code}"
         complete = [state.step for state in self.committed_at if len(_members(state)) == script.replicas]
+        if not complete:  # the training was shorter than the start of a replica
+            return
         assert complete == list(range(complete[0], script.steps + 1)), f"only steps {complete} have all replicas"
         heals = [event for event in events(Kind.PHASE, source="peer") if event.data["source_step"] >= complete[0]]
         failed = [event for event in events(Kind.COMMIT, committed=False) if event.data["step"] >= complete[0]]

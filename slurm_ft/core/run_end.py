@@ -96,7 +96,9 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
 
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
     is_still_healing = replica.attempt > 1 and not is_near_end
-    may_have_committed = has_committed or replica.healed_steps > 0  # the peer's exit can overtake that report
+    # The peer's exit can overtake the report of a commit, and even that of the heal before it.
+    is_needed = replica.id == 0 and not results.exists(state)
+    may_have_committed = has_committed or replica.healed_steps > 0 or is_needed
     if is_still_healing and (not may_have_committed or ago > 1.0 + message_delay):
         return PEERS_FINISHED
 

@@ -13,7 +13,7 @@ from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
 from tests.virtual.kernel import sleep
 from tests.virtual.replicas import loops
-from tests.virtual.replicas.search import FOR_GOOD, HEALTHY_PERIOD, Plan, draw, play, without_faults
+from tests.virtual.replicas.search import FOR_GOOD, HEALTHY_PERIOD, Plan, draw, play, with_bad_mount, without_faults
 from tests.virtual.replicas.training import Delay, Script, replicating
 
 SCRIPT = Script(steps=18, step_seconds=0.5, default_timeouts=True, counts_updates=True, is_healthy=True)
@@ -148,6 +148,11 @@ def test_replica_that_wants_a_step_more_than_its_finished_peer_does_not_hold_the
 
 def test_long_wait_for_the_last_quorum_is_not_taken_for_a_hopeless_one():
     play(9300384, without_faults(9300384, draw(9300384)))
+
+
+def test_replica_0_that_heals_in_the_last_step_is_not_stopped_before_its_report():
+    training = play(9400665, with_bad_mount(9400665, draw(9400665)))
+    assert training.code == 0
 
 
 def test_last_line_names_a_repetition_while_the_peer_is_still_running(monkeypatch):

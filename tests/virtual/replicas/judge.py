@@ -184,7 +184,8 @@ class Judge:
     def _check_repetition(self, final):
         """The last line says so if the result is not what the first replica to finish has held."""
         finished = [attempt for attempt in self.attempts.values() if attempt.has_finished]
-        first = min(finished, key=lambda attempt: attempt.ended_at)
+        reported = [each for each in finished if self.cluster.events(Kind.RANK_DONE, each.replica, attempt=each.number)]
+        first = min(reported or finished, key=lambda attempt: attempt.ended_at)
         if first.state != final and "own_writer_repeats" in self.exempted:
             assert "again, without the peers" in self._last_line, "the run does not say that steps were repeated"
 

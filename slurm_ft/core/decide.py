@@ -196,7 +196,8 @@ def _save_is_open(now: float, state: RunState, save: saves.PendingSave, policy: 
         return False
     # A replica that is still joining adds nothing to a complete checkpoint, and has nothing to save without a quorum.
     only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
-    has_state = any(replica.state is State.TRAINING or replica.healed_steps for replica in state.replicas)
+    running = (state.replicas[number] for number in state.running)
+    has_state = any(replica.state is State.TRAINING or replica.healed_steps for replica in running)
     will_never_train = bool(state.stop) and not has_state and len(state.running) < policy.min_replicas
     return not (only_joining and (will_never_train or saves.outcome(save, True).complete))
 

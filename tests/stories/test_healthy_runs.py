@@ -155,6 +155,10 @@ def test_replica_0_that_heals_in_the_last_step_is_not_stopped_before_its_report(
     assert training.code == 0
 
 
+def test_stop_does_not_wait_for_the_state_of_a_dead_replica():
+    assert play(9500205, with_bad_mount(9500205, draw(9500205))).code == 75
+
+
 def test_last_line_names_a_repetition_while_the_peer_is_still_running(monkeypatch):
     finish = loops.Loop.finish
 

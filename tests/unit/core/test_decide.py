@@ -373,7 +373,8 @@ def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done
         (1, None, 60.0, True),
         (2, 99, 59.0, False),
         (2, 98, 600.0, False),  # may be writing the last checkpoint
-        (2, None, 0.0, True),  # no peer is left to heal from
+        (2, None, 0.0, False),  # the report of its heal may still be in flight
+        (2, None, 2.5, True),  # no peer is left to heal from
         (2, 3, 1.5, False),  # its last commits may still be in flight
         (2, 3, 2.5, True),  # restarted too late, and trains alone from scratch
     ],

@@ -25,6 +25,7 @@ HANG_PERIOD = 7
 LINK_PERIOD = 17
 HEALTHY_PERIOD = 6
 LONGEST_PAUSE = 1200.0
+GROUP_TIMEOUT = 600.0  # for which the other ranks of a replica wait in a collective
 WEIGHTS = {
     "kill rank": 8,
     "kill peers": 4,
@@ -130,7 +131,8 @@ def without_faults(seed, plan):
     if kind == "copy":
         return Plan(replace(script, save_every=rng.choice([5, steps - 1]), write_seconds=lag), [])
     if kind == "shared":
-        in_passes = rng.random() < 0.3 and step < steps
+        would_fail_without_us = script.nodes > 1 and pause + lag > GROUP_TIMEOUT - 10
+        in_passes = rng.random() < 0.3 and step < steps and not would_fail_without_us
         skews = [0.0, lag, *(rng.uniform(0.0, lag) for _ in replicas[2:])]
         rng.shuffle(skews)
         delays = [Delay(each, step, round(pause) + skews[each], in_passes=in_passes) for each in replicas]

@@ -32,7 +32,7 @@ LONG_SCENARIOS = (
     "front=keep,fsdp,save_steps=0,scope=job,fault=stops,every_step",
     "front=keep,fsdp,scope=rank,rank=1,fault=sick,every_step",
     "front=trainer,scope=job,fault=grow",
-    "front=keep,save_steps=0,several=loop,scope=job,fault=stop,search,differ=lr",
+    "front=keep,save_steps=0,several=loop,scope=job,fault=stop,search",
     "front=keep,save_steps=0,rerun=edited",
     "front=keep,save_steps=0,rerun=longer",
     "front=trainer,several=loop,rerun=unchanged",

@@ -345,7 +345,7 @@ class HangDetector:
             hung = self._without_last_holder(hung, state)
         if not hung and self._quorum_possible(state, now):
             hung = deadlocked(self._step_times, training, now, self._hang_after, waiting)
-            if hung:
+            if hung and not finished:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
         hung = {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
         if hung:

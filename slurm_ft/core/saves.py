@@ -177,7 +177,8 @@ def has_lost_writer(save: PendingSave, holders: Collection[int]) -> bool:
     if Completion.COMPLETE in completions.values():
         return False
     if Completion.FAILED in completions.values():
-        return any(completions.get(holder) is Completion.LEFT_TO_OTHERS for holder in holders)
+        untried = [holder for holder in holders if completions.get(holder) is not Completion.FAILED]
+        return not all(map(save.awaits, untried))
     is_handled = bool(save.answers or save.ranks)
     return is_handled and not all(map(save.awaits, holders))
 

@@ -7,7 +7,7 @@ pytest.importorskip("torchft")
 from slurm_ft.core.events import Kind
 from tests.virtual.faults import Strike
 from tests.virtual.replicas import loops
-from tests.virtual.replicas.search import FOR_GOOD, Plan, play
+from tests.virtual.replicas.search import FOR_GOOD, Plan, plan_of, play
 from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script
 
 STOP = Strike("stop", "begins step 8")
@@ -51,6 +51,12 @@ def test_the_third_replica_saves_if_the_second_cannot_either(second):
     cluster = run(mount("hung"), mount(second, 1), STOP)
     assert_saved_within(cluster, 80)
     assert completed(cluster) == [2]
+
+
+def test_a_replica_that_joins_during_a_stop_saves_for_one_that_cannot():
+    cluster = play(9_500_972, plan_of(9_500_972)).cluster
+    assert not cluster.events(Kind.SAVE_ASKED, 2)[0].data["able"]
+    assert cluster.events(Kind.SAVE_ENDED)[-1].data["complete"]
 
 
 def test_a_blocked_writer_is_restarted_before_its_peers_give_up():

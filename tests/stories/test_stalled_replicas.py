@@ -19,7 +19,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
-from tests.virtual.replicas.search import FOR_GOOD, HANG_PERIOD, Plan, draw, play, with_hangs
+from tests.virtual.replicas.search import FOR_GOOD, HANG_PERIOD, Plan, draw, plan_of, play, with_hangs
 from tests.virtual.replicas.training import Delay, Script
 
 SCRIPT = Script(replicas=2, steps=18, step_seconds=2.0, default_timeouts=True, counts_updates=True, reports_total=True)
@@ -191,3 +191,10 @@ def test_rank_that_freezes_while_it_waits_for_a_quorum_is_restarted():
     freeze = Strike("freeze rank", "is delayed", skips=10**6, host="node0", seconds=FOR_GOOD)
     training = run(PAUSE._replace(seconds=30.0), strikes=[freeze], step_seconds=9.0, steps=50)
     assert incidents(training) == [(0, "hang", "healed")]
+
+
+def test_replicas_that_hang_together_after_the_end_are_stopped_together():
+    """A new controller does not know that the peers have waited for them."""
+    cluster = play(9_500_694, plan_of(9_500_694)).cluster
+    first, second = cluster.events(Kind.RANK_FAILED, hung=True)
+    assert second.t - first.t < 5

@@ -12,7 +12,7 @@ from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
 from tests.virtual.replicas.backends import Backend
 from tests.virtual.replicas.loops import LOOPS
-from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
+from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, plan_of, play
 from tests.virtual.replicas.training import Delay, Script
 
 SEEDS = [*range(200_000, 200_012), 310_958]
@@ -38,6 +38,13 @@ def seconds_between_commits(cluster, first_step):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_loops_and_faults(seed):
     play(seed, draw(seed + seed_offset()))
+
+
+def test_a_retry_among_healed_replicas_applies_no_work_of_the_delay():
+    """Replica 1 loses its donor in the sync step of its heal, and heals that donor in the retry."""
+    training = play(9_500_609, plan_of(9_500_609))
+    heals = training.cluster.events(Kind.PHASE, source="peer", source_step=2)
+    assert [event.replica for event in heals] == [1, 0]
 
 
 @pytest.mark.parametrize("loop", LOOPS)

@@ -612,14 +612,15 @@ class Manager(ManagerBase):
         self._sum(count)
         contributors = count.item()
         has_failed = self.errored() or self._view.process_group.errored()
-        if not contributors and not has_failed:  # the average is then that of the weights as they are
+        if not contributors and not has_failed:  # the weights then stay as they are
             if self._guard is not None:
                 self._guard.require_finite_weights()
             if self.sync_step_state.has_outdated_weights:
                 self._fail_step_fatally(
                     TornStateError("this rank has only an old copy of the weights, and its donors are lost")
                 )
-        self.on_sync_event(SyncEvent.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
+        are_weights = self.interval is not None and self.interval.averages_weights
+        self.on_sync_event(SyncEvent.CONTRIBUTORS_COUNTED, contributors, self.num_participants(), are_weights)
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.

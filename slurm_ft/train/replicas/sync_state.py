@@ -118,11 +118,15 @@ def _state_checked(state: SyncState) -> SyncState:
     return replace(state, phase=SyncPhase.REDUCING)
 
 
-def _contributors_counted(state: SyncState, contributors: float, participants: int) -> SyncState:
-    """Makes up for torchft's division by all participants. Without a contributor, all terms count as they are."""
+def _contributors_counted(state: SyncState, contributors: float, participants: int, are_weights: bool) -> SyncState:
+    """Makes up for torchft's division by all participants.
+
+    Without a contributor, LocalSGD averages the weights as they are. DiLoCo's pseudo-gradients count as zero, although
+    a healed replica may have trained during `fragment_sync_delay`.
+    """
     if contributors >= 1:
         return replace(state, weight=state.contributes * participants / contributors)
-    return replace(state, weight=1.0)
+    return replace(state, weight=1.0 if are_weights else 0.0)
 
 
 def _state_lost(state: SyncState, error: RuntimeError) -> SyncState:

@@ -18,10 +18,13 @@ def test_a_warm_up_commits_nothing_and_is_not_repeated():
     assert warm.after(SyncEvent.WARM_UP_BEGAN) == warm
 
 
-@pytest.mark.parametrize(("contributes", "contributors", "weight"), [(True, 2, 1.5), (False, 2, 0), (False, 0, 1)])
-def test_each_quorum_averages_over_its_own_contributors(contributes, contributors, weight):
+@pytest.mark.parametrize(
+    ("contributes", "contributors", "are_weights", "weight"),
+    [(True, 2, False, 1.5), (False, 2, True, 0), (False, 0, True, 1), (False, 0, False, 0)],
+)
+def test_each_quorum_averages_over_its_own_contributors(contributes, contributors, are_weights, weight):
     counted = SyncState(SyncPhase.REDUCING, contributes=contributes).after(
-        SyncEvent.CONTRIBUTORS_COUNTED, contributors, 3
+        SyncEvent.CONTRIBUTORS_COUNTED, contributors, 3, are_weights
     )
     assert counted.weight == weight
     assert counted.after(SyncEvent.QUORUM_REQUESTED, True).weight is None

@@ -88,16 +88,19 @@ SECOND_RESULT = (
 
 
 def no_writer_left(judge, holder=None, *_):
-    """Three writes have failed, or one in each replica that had the state and no other fault. A script with its own
-    Manager has only one writer. So has a run whose first write hangs before any peer has joined."""
-    is_alone = holder and not any(each.state.step for each in judge.attempts.values() if each is not holder)
-    if is_alone and any(fault.kind == "hung-mount" and fault.host in holder.hosts for fault in judge.faults):
-        return True
+    """Three writes have failed, or one has failed or hung in each replica that had the state and no other fault. A
+    script with its own Manager has only one writer."""
     failed = judge.failed_writes
-    if not failed or len(failed) > saves.MAX_REPEATS or judge.training.script.has_own_manager:
-        return bool(failed)
-    holders = (each for each in judge.attempts.values() if each.state.includes(failed[-1].state))
-    return all(each in failed or each.was_killed or failure_of(judge, each) for each in holders)
+    if len(failed) > saves.MAX_REPEATS or (failed and judge.training.script.has_own_manager):
+        return True
+    if holder and not judge.hung_writers.isdisjoint(holder.processes):
+        failed = [*failed, holder]
+    if not failed:
+        return False
+    state = (holder if holder in failed else failed[-1]).state
+    holders = (each for each in judge.attempts.values() if each.state.includes(state))
+    tried = {each.replica for each in failed}  # a restart on the same node gets no second turn
+    return all(each.replica in tried or each.was_killed or failure_of(judge, each) for each in holders)
 
 
 def trained_after_stop(judge, holder, lost_steps):
@@ -197,14 +200,16 @@ def _has_failed_by_fault(judge, attempt):
     has_struck = any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
     has_struck = has_struck or has_hung(judge, attempt)
     failure = failure_of(judge, attempt)
-    if not has_struck or failure is None or not (failure.kind is Kind.AGENT_LOST or failure.data.get("hung")):
+    if failure is None or not (failure.kind is Kind.AGENT_LOST or failure.data.get("hung")):
         return False
+    has_waited = failure.data.get("age", 0.0) >= judge.cluster.spec.policy.outage_timeout - 0.1
+    if not has_struck:  # a transfer over a silent link can outlast the short outage timeout of these runs
+        return has_waited and any(fault.kind == "link-silent" and fault.host in attempt.hosts for fault in judge.faults)
     at = failure.t - UNIX_TIME
     commits = judge.cluster.events(Kind.COMMIT, attempt.replica, attempt=attempt.number, committed=True)
     reported = max((event.data["step"] + 1 for event in commits if event.t <= failure.t), default=0)
     peers = (peer for peer in judge.attempts.values() if peer is not attempt and peer.lived_at(at))
     has_peer = any(peer.steps_at(at) + 1 >= reported for peer in peers)
-    has_waited = failure.data.get("age", 0.0) >= judge.cluster.spec.policy.outage_timeout - 0.1
     return has_waited or has_peer or not reported or 0 < _stopped_at(judge) <= at
 
 

@@ -30,6 +30,7 @@ class Judge:
         self.cluster = training.cluster
         self.faults = []
         self.failed_writes = []  # their attempts
+        self.hung_writers = set()  # the processes whose write waits for a hung mount
         self._model_began = 0.0
         self.exempted = set()
         self.committed_at = {UNTRAINED: 0.0}  # by state

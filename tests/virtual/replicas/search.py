@@ -50,6 +50,18 @@ class Plan(NamedTuple):
     strikes: list[Strike]
 
 
+def plan_of(seed):
+    """Returns the plan that the search plays for a seed."""
+    plan = draw(seed)
+    if seed % HANG_PERIOD == 0:
+        return with_hangs(seed, plan)
+    if seed % LINK_PERIOD == 0:
+        return with_silent_link(seed, plan)
+    if seed % HEALTHY_PERIOD == 0:
+        return without_faults(seed, plan)
+    return with_bad_mount(seed, plan)
+
+
 def draw(seed):
     """Returns the plan of `draw_faults` with any loop, and often with steps that are slow enough for a prefetch."""
     script, strikes = draw_faults(seed)
@@ -220,15 +232,7 @@ def main():
     began = time.process_time()
     for seed in range(options.first, options.first + options.count):
         gc.collect()
-        plan = draw(seed)
-        if seed % HANG_PERIOD == 0:
-            plan = with_hangs(seed, plan)
-        elif seed % LINK_PERIOD == 0:
-            plan = with_silent_link(seed, plan)
-        elif seed % HEALTHY_PERIOD == 0:
-            plan = without_faults(seed, plan)
-        else:
-            plan = with_bad_mount(seed, plan)
+        plan = plan_of(seed)
         if options.story:
             print(plan, flush=True)
         try:

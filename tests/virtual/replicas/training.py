@@ -321,7 +321,9 @@ class Training:
                     pause(f"writes {what}")
                 sleep(self.script.write_seconds / chunks)
                 while ("hung-mount", host) in self.bad_mounts:
+                    self.judge.hung_writers.add(this_process())
                     sleep(1.0)
+                self.judge.hung_writers.discard(this_process())
         return self.writes_fail or ("broken-mount", host) in self.bad_mounts
 
 

@@ -16,7 +16,8 @@ replica that keeps voting: failed_votes.py and controller/detect/links.py find t
 
 If a stop runs out of time while peers wait for a quorum, a much shorter time replaces `hang_after`, so that they save.
 
-The last torchft replica with the newest state gets the outage timeout, up to GRACE_FACTOR times `hang_after`.
+The last torchft replica with the newest state gets the outage timeout, up to GRACE_FACTOR times `hang_after`. It gets
+the latter while its peers are still in their first start.
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
 it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
@@ -387,7 +388,12 @@ class HangDetector:
         newest = max(hung, key=lambda number: (state.replicas[number].sync_steps, -hung[number]))
         holder = state.replicas[newest]
         is_needed = holder.sync_steps > 0 and holders.is_needed_as_donor(holder, state, leaving=hung)
-        if is_needed and hung[newest] < min(self._outage_timeout, GRACE_FACTOR * self._hang_after):
+        # Peers that are only starting could not share its pause, and it would have been spared without them.
+        peers = [replica for replica in state.replicas if replica.id != newest]
+        is_first = all(peer.attempt <= 1 and peer.committed is None for peer in peers)
+        lone_limit = GRACE_FACTOR * self._hang_after
+        limit = lone_limit if is_first else min(self._outage_timeout, lone_limit)
+        if is_needed and hung[newest] < limit:
             return {number: seconds for number, seconds in hung.items() if number != newest}
         return hung
 

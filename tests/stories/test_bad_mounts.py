@@ -56,7 +56,7 @@ def test_the_third_replica_saves_if_the_second_cannot_either(second):
 def test_a_replica_that_joins_during_a_stop_saves_for_one_that_cannot():
     cluster = play(9_500_972, plan_of(9_500_972)).cluster
     assert not cluster.events(Kind.SAVE_ASKED, 2)[0].data["able"]
-    assert cluster.events(Kind.SAVE_ENDED)[-1].data["complete"]
+    assert completed(cluster) == [2]
 
 
 def test_a_blocked_writer_is_restarted_before_its_peers_give_up():

@@ -71,6 +71,12 @@ def test_long_skew_after_a_shared_pause_costs_a_heal_but_no_restart(loop, in_pas
     assert (training.cluster.attempts(), heals(training)) == ([1, 1, 1], [1])
 
 
+def test_pause_that_begins_before_the_peer_has_started_costs_nothing():
+    training = play(9_600_474, without_faults(9_600_474, draw(9_600_474)))
+    assert training.cluster.events(Kind.PHASE, 0, source="peer", source_step=4), "it has joined only after the pause"
+    assert training.cluster.attempts() == [1, 1]
+
+
 def test_hang_in_a_shared_pause_is_timed_from_its_end():
     delays = Delay(0, STEP, 100.0), Delay(1, STEP, FOR_GOOD)
     training = run(*delays, replicas=2, min_replicas=2, is_healthy=False)

@@ -58,8 +58,11 @@ TRAINING = Page(
         "Replicas": [
             Name(
                 "train.ReplicatedOptimizer",
-                "current_step zero_grad step average_gradients save load state_dict load_state_dict",
+                "steps current_step zero_grad step average_gradients average_metrics save load state_dict "
+                "load_state_dict",
             ),
+            Name("train.global_rank"),
+            Name("train.global_world_size"),
             Name("train.GlobalBatchLoader"),
             Name("train.StreamLoader"),
             Name("train.StepSampler", "batch"),

@@ -115,6 +115,8 @@ class SessionLedger:
     resume_notes: list[str] = field(default_factory=list)
     exact_data: bool | None = None
     """Whether failures skip no data. None unless the program has reported that it commits every training step."""
+    retries_data: bool = False
+    """Whether the batches of a failed step are trained again."""
 
     @property
     def last_progress(self) -> float | None:
@@ -163,7 +165,7 @@ class Ledger:
         dropped = sum(
             vote.commits.lost
             for session in self.sessions
-            if not (session.exact_data or self.counter.own_count)  # those repeat the batches of a failed step
+            if not (session.retries_data or self.counter.own_count)  # those repeat the batches of a failed step
             for attempt in session.attempts.values()
             for vote in attempt.final_votes
             if not vote.commits.committed and vote not in attempt.left_out
@@ -328,6 +330,7 @@ class Ledger:
             self.counter.correct(event, attempt.votes[-1].commits.last, session.replicas)
         elif kind is Kind.DATA_MODE:
             session.exact_data = data.get("exact") is True
+            session.retries_data = session.exact_data or data.get("retries") is True
             if (step := get_int(data, "skipped_step")) is not None:
                 self.counter.rejected[step] = session.replicas
         elif kind is Kind.COMMIT:

@@ -39,7 +39,7 @@ def data_lines(ledger: Ledger) -> list[str]:
     own_count = ledger.counter.own_count
     if taken_over := get_int(own_count, "taken_over"):
         lines.append(f"  among the {work.batches}, taken over from the data of absent replicas: {taken_over}")
-    if own_count or ledger.sessions[-1].exact_data:  # the data position is then committed together with the weights
+    if own_count or ledger.sessions[-1].retries_data:  # the data position is then committed together with the weights
         lines.append("  repeated because of failures: 0")
     return lines
 

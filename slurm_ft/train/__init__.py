@@ -13,8 +13,8 @@ from slurm_ft.train.runtime.progress import report, report_phase
 from slurm_ft.util.lazy import lazy_names
 
 __all__ = [
-    "GlobalBatchLoader", "LastSave", "ReplicatedOptimizer", "StepSampler", "StreamLoader", "keep", "last_save",
-    "on_save", "report", "report_phase", "save_requested", "saved",
+    "GlobalBatchLoader", "LastSave", "ReplicatedOptimizer", "StepSampler", "StreamLoader", "global_rank",
+    "global_world_size", "keep", "last_save", "on_save", "report", "report_phase", "save_requested", "saved",
 ]  # fmt: skip
 
 _MODULES = {
@@ -24,6 +24,7 @@ _MODULES = {
     "recovery.last_save": ("LastSave", "last_save"),
     "recovery.on_save": ("on_save", "save_requested", "saved"),
     "replicas.optimizer.replicated": ("ReplicatedOptimizer",),
+    "runtime.rank_info": ("global_rank", "global_world_size"),
 }
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from slurm_ft.train.recovery.last_save import LastSave, last_save
     from slurm_ft.train.recovery.on_save import on_save, save_requested, saved
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+    from slurm_ft.train.runtime.rank_info import global_rank, global_world_size
 else:
 
     def keep(*args, **kwargs):

@@ -189,6 +189,7 @@ class DataMode(_Packet):
 
     exact: bool
     skipped_step: int | None
+    retries: NotRequired[bool]
 
 
 # --- torchft ----------------------------------------------------------------------------------------------------------

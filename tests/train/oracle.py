@@ -24,9 +24,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from train_workers import send
 
 from slurm_ft import train as api
-from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.replicas.healing.catch_up import joiner
 from slurm_ft.train.replicas.optimizer import gradients
+from slurm_ft.train.state.rng import seed_all
 
 BATCH = 2
 MICRO_BATCHES = 6

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import sys
 from collections.abc import Generator, Iterator, Sequence
@@ -11,14 +10,17 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
+from slurm_ft.train.data.micro_batches import MicroBatches, Order
 from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, RollCallAnswer, assign
-from slurm_ft.train.replicas.collectives import broadcast_across, gather_rows
-from slurm_ft.train.replicas.optimizer.sync_step import NonFiniteSource
+from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows
+from slurm_ft.train.replicas.nonfinite import report_nonfinite
+from slurm_ft.train.replicas.optimizer.step import NonFiniteSource
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.communication.collectives import replica
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import datasets
 from slurm_ft.train.state.buffers import StepBuffers
+from slurm_ft.train.state.rng import seed_all
 from slurm_ft.train.state.shards import State
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ class GlobalBatchLoader:
     Run the forward and backward pass for each micro-batch, with its mean loss. If a replica fails, the iteration goes
     on with a share of that replica's micro-batches. When it ends, the gradients are the mean over the global batch::
 
-        while optimizer.current_step() < steps:
+        for step in optimizer.steps(total):
             for x, y in loader:
                 loss_fn(model(x), y).backward()
             optimizer.step()
@@ -189,7 +191,7 @@ class GlobalBatchLoader:
             last = number == numbers[-1]
             seed_all(self._seed, "compute", self._start() + self._offset(number), device=sync.state.device())
             sync.expect_backward(last)
-            with contextlib.nullcontext() if last else sync.ddp.no_sync():
+            with sync.skipped_syncs.micro_batch(last):
                 yield batch
             self._held.add(number)
             if number == 0:  # see StepBuffers
@@ -227,7 +229,7 @@ class GlobalBatchLoader:
             self._report_skipped()
             return True
         if culprit:  # the same data gave a finite gradient on a retry, so the node is at fault
-            sync.report_nonfinite()
+            report_nonfinite(sync.current_step())
         self._buffers.assign(buffers)
         sync.ddp.broadcast_buffers(list(self._buffers.live().values()))
         for number in sorted(self._held):
@@ -251,7 +253,7 @@ class GlobalBatchLoader:
         count = self._count()
         own = RollCallAnswer(self._ability(), frozenset(self._held))
         rows = gather_rows(sync.manager, [self._rejections, *own.row(count)], sync.state.device())
-        if sync.failed_in_any_rank():
+        if failed_in_any_rank(sync.manager, replica()):
             return True
         self._rejections = max(int(row[0]) for row in rows)
         shares = assign([RollCallAnswer.from_row(row[1:]) for row in rows], count)
@@ -274,5 +276,5 @@ class GlobalBatchLoader:
         if not sync.failed and sync.batches != self._count():
             sync.manager.reject("the global batch is incomplete")
         names = [] if sync.failed else list(itertools.compress(buffers.after, changed))
-        values = broadcast_across(sync.manager, [buffers.after[name] for name in names], 0 in self._held, device)
+        values = sync.broadcast([buffers.after[name] for name in names], is_source=0 in self._held)
         return dict(zip(names, values, strict=True))

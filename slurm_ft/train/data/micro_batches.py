@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
-import random
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -13,19 +10,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from slurm_ft.train.data.shuffle import permutation
-
-
-def seed_all(*key: object, device: torch.device | None = None) -> None:
-    """Seeds the generators of Python, numpy, torch's CPU and the current accelerator from `key`."""
-    seed = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=7).digest(), "little")
-    random.seed(seed)
-    torch.default_generator.manual_seed(seed)
-    if numpy := sys.modules.get("numpy"):
-        numpy.random.seed(seed % 2**32)
-    if device is not None and device.type != "cpu":
-        runtime = torch.get_device_module(device)
-        with runtime.device(device):
-            runtime.manual_seed(seed)
+from slurm_ft.train.state.rng import seed_all
 
 
 class Order:

@@ -176,6 +176,48 @@ def _all_fsdp_groups(model: Any) -> list[Any]:
     return [group for module in wrapped for group in fsdp_param_groups(module)]
 
 
+def fsdp_meshes(model: Any) -> list[Any]:
+    """Returns the data parallel mesh of each of FSDP2's groups."""
+    return [group.mesh_info.mesh for group in _all_fsdp_groups(model)]
+
+
+def fsdp1_reduces_gradients(wrapper: Any) -> bool:
+    """Returns False within FSDP1's `no_sync`."""
+    return bool(wrapper._sync_gradients)
+
+
+class UnreducedFsdpGradients:
+    """The gradients that FSDP2 holds back in a model after `set_requires_gradient_sync(False)`."""
+
+    def __init__(self, model: Any) -> None:
+        self._modules = [module for module in model.modules() if hasattr(type(module), "_get_fsdp_state")]
+        self._groups = list(dict.fromkeys(_all_fsdp_groups(model)))
+
+    def exist(self) -> bool:
+        if any(group._partial_reduce_output is not None for group in self._groups):
+            return True
+        return any(self._is_held(parameter) for group in self._groups for parameter in group.fsdp_params)
+
+    @staticmethod
+    def _is_held(parameter: Any) -> bool:
+        gathered = getattr(parameter, "_unsharded_param", None)
+        return parameter.unsharded_accumulated_grad is not None or (gathered is not None and gathered.grad is not None)
+
+    def reduce(self) -> None:
+        """Repeats the end of the backward pass with the reduction switched on. Call it in all ranks."""
+        settings = [(group.reduce_grads, group.all_reduce_grads) for group in self._groups]
+        for group in self._groups:
+            group.reduce_grads = group.all_reduce_grads = True
+        for state in dict.fromkeys(module._get_fsdp_state() for module in self._modules):
+            if state._is_root:
+                was_last = state._state_ctx.is_last_backward
+                state._state_ctx.is_last_backward = True  # or the training's stream would not wait for the reduction
+                state._root_post_backward_final_callback()
+                state._state_ctx.is_last_backward = was_last
+        for group, setting in zip(self._groups, settings, strict=True):
+            group.reduce_grads, group.all_reduce_grads = setting
+
+
 def fsdp_devices(model: Any) -> list[Any]:
     """Returns the devices on which FSDP1 and FSDP2 compute the parts of this module."""
     first = [module.compute_device for module in model.modules() if "_fsdp_wrapped_module" in module._modules]
@@ -205,9 +247,15 @@ def reshard(model: Any) -> None:
 def map_tensors(function: Callable[[Any], Any], tree: Any) -> Any:
     """Returns a copy of nested containers with `function` applied to each tensor."""
     from torch import Tensor
+
+    return map_leaves(Tensor, function, tree)
+
+
+def map_leaves(kind: type, function: Callable[[Any], Any], tree: Any) -> Any:
+    """Returns a copy of nested containers with `function` applied to each value of this type."""
     from torch.utils._pytree import tree_map_only
 
-    return tree_map_only(Tensor, function, tree)
+    return tree_map_only(kind, function, tree)
 
 
 def read_checkpoint_metadata(path: str) -> Any:

@@ -11,7 +11,7 @@ import os
 
 from slurm_ft.core import save_interval
 from slurm_ft.errors import UsageError
-from slurm_ft.train.recovery.saver import Callback, local_saver
+from slurm_ft.train.recovery.saver import Callback, Saver, local_saver
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors import protection
 
@@ -33,11 +33,22 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
     check_save_options(every, keep)
     saver = local_saver()
     if saver is not None:
-        saver.used_by_script = True
-        protection.update(resumes=True)
-        saver.register(str(every), keep)
-        saver.callback = save
-        progress.step_reported.subscribe(saver.at_step)
+        saver.hand_to_script()
+        _register(saver, save, str(every), keep)
+
+
+def on_save_by_default(save: Callback, every: str, keep: int) -> None:
+    """Like `on_save`, but the script's own `on_save` or `save_requested` takes precedence, earlier or later."""
+    saver = local_saver()
+    if saver is not None and not saver.used_by_script:
+        _register(saver, save, every, keep)
+
+
+def _register(saver: Saver, save: Callback, every: str, keep: int) -> None:
+    protection.update(resumes=True)
+    saver.register(every, keep)
+    saver.callback = save
+    progress.step_reported.subscribe(saver.at_step)
 
 
 def check_save_options(every: str | int, keep: int) -> None:
@@ -58,7 +69,7 @@ def save_requested() -> bool:
         return False
     if not saver.used_by_script:
         protection.update(resumes=True)
-    saver.used_by_script = True
+    saver.hand_to_script()
     saver.register()
     return saver.due()
 

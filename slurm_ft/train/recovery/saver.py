@@ -17,7 +17,7 @@ import json
 import math
 import os
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any
 
@@ -50,6 +50,7 @@ class Saver:
         self._ranks = ranks
         self._connect_store = store or replica_store
         self._registered = False
+        self._is_postponing = False
 
         # Requests
         self._requested = ""  # the ID of the newest request that the run waits for
@@ -84,6 +85,22 @@ class Saver:
             pause.announce(pause.CHECKPOINT)
             sigterm.outlive_preemption()
             channel.send("can_save", every=every, keep=keep)
+
+    def hand_to_script(self) -> None:
+        """Records that the script answers requests itself. A default callback ends, with its interval and retention."""
+        if self.callback is not None and not self.used_by_script:
+            self.callback = None
+            self._registered = False
+        self.used_by_script = True
+
+    @contextlib.contextmanager
+    def postponing(self) -> Iterator[None]:
+        """Keeps the enclosed calls of `report` from running the callback."""
+        self._is_postponing = True
+        try:
+            yield
+        finally:
+            self._is_postponing = False
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
         if not command.get("periodic"):
@@ -291,7 +308,7 @@ class Saver:
 
     def at_step(self, step: int) -> None:
         """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
-        if self.callback is None or not self.due(step):
+        if self.callback is None or self._is_postponing or not self.due(step):
             return
         try:
             path = self.callback(step)

@@ -265,14 +265,15 @@ def describe_error(error: BaseException) -> str:
     return " ".join([f"{type(error).__name__}:", first_line, *details])[:500]
 
 
-def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:
+def report_exact_data(exact: bool = True, skipped_step: int | None = None, retries: bool = True) -> None:
     """Reports that this program commits every training step, and whether it trains all data despite failures.
 
     Args:
-        exact: False if the batches of absent replicas and failed steps are skipped.
+        exact: False if nobody trains the batches of absent replicas.
         skipped_step: A training step whose global batch was skipped nevertheless, because its gradient is not finite.
+        retries: False if the batches of a failed step are skipped.
     """
-    send("data_mode", exact=exact, skipped_step=skipped_step)
+    send("data_mode", exact=exact, skipped_step=skipped_step, retries=retries)
 
 
 class TorchftHandler(logging.Handler):

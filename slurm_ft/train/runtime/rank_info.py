@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
 
 
 @dataclass(frozen=True)
@@ -60,3 +65,33 @@ class RankInfo:
     def titan_folder(self) -> Path:
         """The directory for torchtitan's outputs, shared by all replicas."""
         return self.run / "titan" if self.run else Path("outputs")
+
+
+def global_rank(group: ProcessGroup | None = None) -> int:
+    """Returns this rank's number across all replicas. Without replicas, that is `torch.distributed.get_rank(group)`.
+
+    Args:
+        group: A process group within the replica, such as the data parallel one. Defaults to all its ranks.
+    """
+    info = RankInfo.from_environ()
+    rank, ranks = _position_in_replica(group, info)
+    return info.replica * ranks + rank
+
+
+def global_world_size(group: ProcessGroup | None = None) -> int:
+    """Returns the number of ranks in all replicas, including those that are down.
+
+    Args:
+        group: As for `global_rank`.
+    """
+    info = RankInfo.from_environ()
+    _, ranks = _position_in_replica(group, info)
+    return info.replicas * ranks
+
+
+def _position_in_replica(group: ProcessGroup | None, info: RankInfo) -> tuple[int, int]:
+    """Prefers the process group, because a script that spawns its ranks itself may not set torchrun's variables."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return distributed.get_rank(group), distributed.get_world_size(group)
+    return info.rank, info.ranks

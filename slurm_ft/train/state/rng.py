@@ -1,8 +1,9 @@
-"""Saves and restores the states of the random number generators."""
+"""Seeds, saves and restores the random number generators."""
 
 from __future__ import annotations
 
 import array
+import hashlib
 import json
 import random
 import sys
@@ -77,3 +78,16 @@ def load_random_states(states: State) -> None:
         kind, keys, *rest = states["numpy"]
         state: Any = (kind, numpy.frombuffer(keys, dtype=numpy.uint32), *rest)
         numpy.random.set_state(state)
+
+
+def seed_all(*key: object, device: torch.device | None = None) -> None:
+    """Seeds the generators of Python, numpy, torch's CPU and the current accelerator from `key`."""
+    seed = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=7).digest(), "little")
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(seed % 2**32)
+    if device is not None and device.type != "cpu":
+        runtime = torch.get_device_module(device)
+        with runtime.device(device):
+            runtime.manual_seed(seed)

@@ -5,6 +5,7 @@ Shards are plain tensors, so a replica that sends them to a peer sends nothing o
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import torch
@@ -50,26 +51,56 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def _is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
+    module = sys.modules.get("torch.distributed.optim")
+    return module is not None and isinstance(optimizer, module.ZeroRedundancyOptimizer)
+
+
+def own_state_dict(optimizer: torch.optim.Optimizer) -> State:
+    """Returns `optimizer.state_dict()`. For torch's ZeroRedundancyOptimizer, that would need the other ranks' part."""
+    if not _is_zero_redundancy(optimizer):
+        return dict(optimizer.state_dict())
+    own = optimizer.optim.state
+    state = {number: own[parameter] for number, parameter in enumerate(parameters_of(optimizer)) if parameter in own}
+    return {**torch.optim.Optimizer.state_dict(optimizer), "state": state}
+
+
 def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
-    """Returns `optimizer.state_dict()` with local shards instead of DTensors."""
+    """Returns `own_state_dict` with local shards instead of DTensors."""
     with torch.no_grad():
-        state: State = map_tensors(local_shard, optimizer.state_dict())
+        state: State = map_tensors(local_shard, own_state_dict(optimizer))
     return state
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None:
-    """Loads the result of `optimizer_state`, even if the optimizer has not stepped yet."""
-    parameters = parameters_of(optimizer)
-    wrapped = {
+    """Loads the result of `optimizer_state` or `own_state_dict`, even if the optimizer has not stepped yet."""
+    parameters = dict(enumerate(parameters_of(optimizer)))
+    of_parameters = {
         number: {key: _as_sharded(value, parameters[number]) for key, value in entries.items()}
         for number, entries in state["state"].items()
+        if number in parameters  # some optimizers also keep a counter there, under a name
     }
-    optimizer.load_state_dict({**state, "state": wrapped})
+    optimizer.load_state_dict({**state, "state": state["state"] | of_parameters})
+    if _is_zero_redundancy(optimizer):
+        optimizer.state.clear()  # a copy that no step updates
+    elif type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:
+        for number, entries in of_parameters.items():
+            _undo_casts(optimizer.state[parameters[number]], entries)
+
+
+def _undo_casts(loaded: State, saved: State) -> None:
+    """torch casts a state to its parameter's dtype, which would round float32 moments of bfloat16 weights."""
+    for key, value in saved.items():
+        cast = loaded.get(key)
+        if key == "step" or not isinstance(value, torch.Tensor) or not isinstance(cast, torch.Tensor):
+            continue
+        if cast.dtype != value.dtype:
+            loaded[key] = value.to(cast.device)
 
 
 def _as_sharded(value: Any, parameter: torch.Tensor) -> Any:
     """Wraps a shard of optimizer state in a DTensor with the placements of its parameter."""
-    if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor):
+    if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor) or isinstance(value, DTensor):
         return value
     if value.shape != parameter.to_local().shape:  # a step counter, for example
         return value

@@ -17,11 +17,11 @@ from typing import Any, cast
 
 import torch
 
-from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas import batch_division
 from slurm_ft.train.replicas.collectives import gather_rows, sum_across
 from slurm_ft.train.runtime.progress import report_exact_data
+from slurm_ft.train.state.rng import seed_all
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep, Totals

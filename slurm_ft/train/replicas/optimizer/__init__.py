@@ -1,4 +1,5 @@
 """The parts of ReplicatedOptimizer. sync_step.py has the protocol between replicas and is the place to start.
+loop.py has `steps`, and plain_step.py the step without replicas.
 
 A restarted replica rejoins in four stages:
 

@@ -15,62 +15,110 @@ import traceback
 import warnings
 from collections.abc import Collection, Iterator
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    get_model_state_dict,
+    get_optimizer_state_dict,
+    set_model_state_dict,
+    set_optimizer_state_dict,
+)
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import object_collectives
-from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkpoint_metadata
+from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkpoint_metadata, trained_parameters
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter, ReplacingWriter
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.saver import NOT_FINITE
 from slurm_ft.train.recovery.stamp import Stamp
-from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer import rank_values
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.replicas.optimizer.stored_optimizers import LAYOUT_KEY, StoredOptimizers
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.finite import all_finite
-from slurm_ft.train.state.shards import State, parameters_of
+from slurm_ft.train.state.shards import State, Stateful, parameters_of
 from slurm_ft.util import private
 
 _write_numbers = itertools.count()
 
 
 class OptimizerCheckpoints:
-    """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop` and a
-    stamp. All ranks of the replica call each method together."""
+    """All ranks of the replica call each method together. `manager` has the step.
 
-    def __init__(self, manager: Manager, state: ReplicatedState) -> None:
+    A checkpoint has the keys `model`, `optimizer`, `extra` and `torchft`. Except in earlier releases, it also has
+    `loop`, a stamp, the `parameters` that only an optimizer has, and the keys of stored_optimizers.py and
+    rank_values.py.
+    """
+
+    def __init__(self, manager: Stateful, state: ReplicatedState) -> None:
         self._manager = manager
         self._state = state
         self._background: threading.Thread | None = None
 
-    def _contents(self) -> State:
-        state = self._state
-        model, optimizer = get_state_dict(state.model, state.optimizers)
-        extra = state.extra_state()
-        return {"model": model, "optimizer": optimizer, "extra": extra, "torchft": self._manager.state_dict()}
+    @property
+    def _uses_fsdp1(self) -> bool:
+        return any(isinstance(module, FullyShardedDataParallel) for module in self._state.model.modules())
 
-    def _contents_to_write(self) -> State:
-        # Given no state and no gradients, get_state_dict() would step the optimizer, in the writing replica alone.
+    def _stored_optimizers(self) -> StoredOptimizers | None:
+        """Returns None with FSDP1, whose flat parameters only torch can map to the model's."""
+        if self._uses_fsdp1:
+            return None
+        outside = {parameter: name for name, parameter in self._outside_model().items()}
+        return StoredOptimizers(self._state.optimizers, self._names() | outside)
+
+    def _names(self) -> dict[torch.Tensor, str]:
+        """Returns the key of each of the model's parameters."""
+        model = self._state.model
+        return {parameter: min(checkpoint_names(model, name)) for name, parameter in trained_parameters(model).items()}
+
+    def _outside_model(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters that only an optimizer has, such as a loss function's temperature."""
+        if self._uses_fsdp1:
+            return {}
+        known = set(trained_parameters(self._state.model).values())
+        others = (parameter for parameter in self._state.optimized() if parameter not in known)
+        return {f"<optimizer>.{number}": parameter for number, parameter in enumerate(others)}
+
+    def _contents(self) -> State:
+        """Returns all live values but the optimizers' state."""
+        state = self._state
+        return {
+            "model": get_model_state_dict(state.model),
+            "parameters": {name: parameter.detach() for name, parameter in self._outside_model().items()},
+            "extra": state.extra_state(),
+            "torchft": self._manager.state_dict(),
+        }
+
+    def _optimizers_to_write(self) -> State:
+        stored = self._stored_optimizers()
+        if stored is not None and stored.is_supported:
+            return stored.contents()
+        # Given no state and no gradients, torch would step the optimizer, in the writing replica alone.
         unstepped = [optimizer for optimizer in self._state.optimizers if not optimizer.state]
         for optimizer in unstepped:
             optimizer.state[optimizer.param_groups[0]["params"][0]] = {}
-        contents = self._contents()
+        contents = get_optimizer_state_dict(self._state.model, self._state.optimizers)
         for optimizer in unstepped:
             optimizer.state.clear()
+        return {"optimizer": contents}
+
+    def _contents_to_write(self) -> State:
+        contents = self._contents() | self._optimizers_to_write()
         loop = self._state.loop_state()
         # Each rank has current stream positions only for its own index.
         merged: State = {}
         for rank, data in enumerate(collectives.replica().gather(loop["data"])):
             merged |= {key: value for key, value in data.items() if key not in merged or key.endswith(f".{rank}")}
-        stateless = len(unstepped) == len(self._state.optimizers)
+        stateless = not any(optimizer.state for optimizer in self._state.optimizers)
         contents["loop"] = json.dumps(loop | {"data": merged, "stateless": stateless})
         if tensors := self._named_tensors():
             conditions = self._state.loaders.conditions()
@@ -79,13 +127,11 @@ class OptimizerCheckpoints:
 
     def _named_tensors(self) -> dict[str, torch.Tensor]:
         """Returns what the stamp covers. That is nothing with FSDP1, whose flat parameters depend on the wrapping."""
-        model = self._state.model
-        if any(isinstance(module, FullyShardedDataParallel) for module in model.modules()):
+        if self._uses_fsdp1:
             return {}
-        names = {parameter: min(checkpoint_names(model, name)) for name, parameter in model.named_parameters()}
         # By class, because another optimizer may give the same keys another meaning.
         optimizers = {f"{type(own).__name__}{index}": [own] for index, own in enumerate(self._state.optimizers)}
-        return stamp.named_tensors(names, optimizers)
+        return stamp.named_tensors(self._names(), optimizers)
 
     @object_collectives.signed()
     def write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
@@ -98,7 +144,7 @@ class OptimizerCheckpoints:
             print(f"slurm-ft: {folder} is not written: {NOT_FINITE}", file=sys.stderr)
             written.set_exception(FloatingPointError(NOT_FINITE))
         elif "://" in folder:  # torch chooses the writer
-            dcp.save(self._contents_to_write(), checkpoint_id=folder)
+            dcp.save(self._contents_to_write(), checkpoint_id=folder, planner=rank_values.SavePlanner())
             written.set_result(True)
         elif not self._save_with(writer):
             written.set_result(False)
@@ -114,7 +160,7 @@ class OptimizerCheckpoints:
     def _save_with(self, writer: ReplacingWriter) -> bool:
         """Returns False if a peer has taken over the write, which is no error for the script."""
         try:
-            dcp.save(self._contents_to_write(), storage_writer=writer)
+            dcp.save(self._contents_to_write(), storage_writer=writer, planner=rank_values.SavePlanner())
         except dcp.CheckpointException:  # all ranks get it
             writer.discard()
             if collectives.replica().broadcast_patiently(writer.draft.is_overtaken):
@@ -136,6 +182,40 @@ class OptimizerCheckpoints:
         state = self._state
         collectives.replica().broadcast(lambda: _check_writers(path))
         stored = read_checkpoint_metadata(path).state_dict_metadata
+        _check_rank_count(stored, path)
+        texts = {key: "" for key in (LAYOUT_KEY, "loop", stamp.KEY) if key in stored}
+        _read(path, texts)
+        loop = json.loads(texts.get("loop", "{}"))
+
+        # The optimizers come first, because torch's dry step may change the weights.
+        optimizers = self._stored_optimizers()
+        layouts: Any = texts.get(LAYOUT_KEY)
+        if optimizers is not None and layouts and optimizers.fit(layouts):
+            optimizers.load(layouts, partial(_read, path), state.device())
+        elif not self._load_optimizers_by_name(path, stored) and not loop.get("stateless"):
+            warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=4)
+
+        contents = self._contents()
+        outside = contents["parameters"]
+        contents["parameters"] = {name: outside[name] for name in outside if f"parameters.{name}" in stored}
+        requested = _read(path, contents)
+        if unread := sorted(key for key in stored if key.startswith("extra.") and key not in requested):
+            hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
+            warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=4)
+        set_model_state_dict(state.model, contents["model"])
+
+        # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
+        self._verify(Stamp.from_json(texts.get(stamp.KEY, ""), path), stored, path)
+        state.load_extra_state(contents["extra"])
+        self._manager.load_state_dict(contents["torchft"])
+        state.load_loop_state(loop)
+
+    def _load_optimizers_by_name(self, path: str, stored: Collection[str]) -> bool:
+        """Loads what fits the state that torch allocates in a dry step. Returns False if all of that is missing.
+
+        This serves checkpoints without layouts, and other optimizers than the saved ones.
+        """
+        state = self._state
         prefixes = {key.rsplit(".", depth)[0] for key in stored for depth in range(1, key.count("."))}
         with self._unfrozen(prefixes):
             # torch allocates the state to load into only for an optimizer that has neither state nor gradients.
@@ -143,33 +223,17 @@ class OptimizerCheckpoints:
                 own.zero_grad(set_to_none=True)
                 if not all(own.state.get(parameter) for parameter in parameters_of(own) if parameter.requires_grad):
                     own.state.clear()
-            contents: State = self._contents() | {key: "" for key in ("loop", stamp.KEY) if key in stored}
-            optimizer = contents.pop("optimizer")
-            planner = dcp.DefaultLoadPlanner()
-            dcp.load(contents, checkpoint_id=path, planner=planner)
-            if unread := sorted(key for key in stored if key.startswith("extra.") and key not in planner.state_dict):
-                hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
-                warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=4)
+            optimizer = get_optimizer_state_dict(state.model, state.optimizers)
             # A parameter that never had a gradient has no state in the checkpoint, and must get none.
             moments = optimizer.get("state", {})
-            expected = any(moments.values())
+            is_expected = any(moments.values())
             moments |= {name: {} for name in moments if f"optimizer.state.{name}" not in prefixes}
-            planner = dcp.DefaultLoadPlanner(allow_partial_load=True)
-            dcp.load({"optimizer": optimizer}, checkpoint_id=path, planner=planner)
-            set_state_dict(
-                state.model, state.optimizers, model_state_dict=contents["model"], optim_state_dict=optimizer
-            )
+            _read(path, {"optimizer": optimizer}, allow_partial_load=True)
+            set_optimizer_state_dict(state.model, state.optimizers, optimizer)
         for own in state.optimizers:
             for parameter in [parameter for parameter, values in own.state.items() if not values]:
                 del own.state[parameter]
-        loop = json.loads(contents.get("loop", "{}"))
-        if expected and not any(moments.values()) and not loop.get("stateless"):
-            warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=4)
-        # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
-        self._verify(Stamp.from_json(contents.get(stamp.KEY, ""), path), stored, path)
-        state.load_extra_state(contents["extra"])
-        self._manager.load_state_dict(contents["torchft"])
-        state.load_loop_state(loop)
+        return any(moments.values()) or not is_expected
 
     def _verify(self, saved: Stamp | None, stored: Collection[str], path: str) -> None:
         """Ends the replica if the loaded tensors differ from the saved ones. The script chose the path, so there is no
@@ -204,6 +268,24 @@ class OptimizerCheckpoints:
         finally:
             for parameter in frozen:
                 parameter.requires_grad_(False)
+
+
+def _read(path: str, contents: State, allow_partial_load: bool = False) -> frozenset[str]:
+    """Fills `contents` from a checkpoint, and returns its keys as they are stored. This is a collective."""
+    planner = rank_values.LoadPlanner(allow_partial_load=allow_partial_load)
+    dcp.load(contents, checkpoint_id=path, planner=planner)
+    return planner.requested
+
+
+def _check_rank_count(stored: Collection[str], path: str) -> None:
+    """Refuses an optimizer state that belongs to other ranks. Of the buffers, DDP too keeps those of the first rank."""
+    ranks, keys = rank_values.for_other_ranks(stored)
+    if any(key.startswith("optimizer") for key in keys):
+        cause = f"each of the {ranks} ranks that wrote {path} has an optimizer state of its own"
+        size = collectives.replica().size
+        refusal.refuse(f"{cause}, which cannot be divided among {size}", f"resume with {ranks} ranks per replica")
+    if extra := [key for key in keys if key.startswith("extra.")]:
+        warn("rank_values", f"{extra[0]} differs among the {ranks} ranks that wrote {path}; all get the first one's")
 
 
 def _check_writers(path: str) -> None:

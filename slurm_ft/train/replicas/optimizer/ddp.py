@@ -2,6 +2,7 @@
 
 # No postponed annotations: DistributedDataParallel checks those of its communication hook.
 import contextlib
+import itertools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -87,6 +88,18 @@ class DataParallelRanks:
                 dist.broadcast(flat, group=wrapper.process_group, group_src=0)
                 unflatten_into(flat, parts)
 
+    def average_skipped(self) -> None:
+        """Averages the gradients of each wrapper whose last forward pass was under `no_sync`. This is a collective.
+
+        A part that DDP has averaged before is equal in all ranks, and so stays as it is.
+        """
+        for wrapper in self._wrappers:
+            if wrapper.require_forward_param_sync:  # DDP clears it in such a pass, and in one without gradients
+                continue
+            parameters = [each for each, owner in self._owners.items() if owner is wrapper and each.requires_grad]
+            if any(parameter.grad is not None for parameter in parameters):
+                _average(parameters, wrapper.process_group)
+
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
@@ -122,3 +135,19 @@ class DataParallelRanks:
         for number, wrapper in enumerate(self._wrappers):
             with contextlib.suppress(RuntimeError):  # the script has a hook of its own, so nothing overlaps
                 wrapper.register_comm_hook((number, wrapper.process_group), average)
+
+
+def _average(parameters: Sequence[torch.Tensor], group: dist.ProcessGroup) -> None:
+    """As with DDP, a parameter gets a gradient if any rank has one for it."""
+    users = torch.tensor([float(each.grad is not None) for each in parameters], device=parameters[0].device)
+    dist.all_reduce(users, group=group)
+    gradients = []
+    for parameter in itertools.compress(parameters, users.tolist()):
+        if parameter.grad is None:
+            parameter.grad = torch.zeros_like(parameter)
+        gradients.append(parameter.grad)
+    for bucket in buckets(gradients):
+        parts = [gradients[index] for index in bucket]
+        flat = flatten(parts).mul_(1 / group.size())
+        dist.all_reduce(flat, group=group)
+        unflatten_into(flat, parts)

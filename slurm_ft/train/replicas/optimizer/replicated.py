@@ -5,19 +5,22 @@
     model = DistributedDataParallel(model)                 # or fully_shard(model)
     optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters()))
     loader = GlobalBatchLoader(data, 32, optimizer)
+    for step in optimizer.steps(total):
+        ...
 
 In each training step, every rank joins a quorum, averages its gradients with the same rank of the other replicas, and
 votes, so that either all ranks of a replica apply the step or none does. A replica that is behind receives a peer's
-state. sync_step.py has that protocol.
+state. sync_step.py has that protocol, and plain_step.py replaces it where there is no Lighthouse.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import sys
 import warnings
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
@@ -40,10 +43,13 @@ from slurm_ft.train.replicas import final_save
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
+from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
+from slurm_ft.train.replicas.optimizer.plain_step import LoneManager, PlainStep, require_only_replica
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
-from slurm_ft.train.replicas.optimizer.sync_step import StepPhase, SyncStep
+from slurm_ft.train.replicas.optimizer.step import Step, StepPhase
+from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime import managers
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.communication.address import own_address, state_address
@@ -66,15 +72,19 @@ _final_saves = Counter[int]()
 class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
     """Wraps an optimizer so that all replicas step together, with averaged gradients.
 
+    Under plain `python` or torchrun, there are no replicas, and the optimizer takes ordinary steps.
+
     Args:
         model: The model, already on its device and wrapped in DDP or FSDP.
         optimizer: An optimizer over the model's parameters, or a list of optimizers that step together.
         extra: Other training state by name, such as a scheduler: objects with `state_dict` and `load_state_dict`.
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
+        restores_data: Whether the script's data continues after a resume by itself, for example because it follows
+            from the step. This only silences the warning about a missing data position.
 
     Raises:
-        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, there is no Lighthouse, or
-            the process already has a ReplicatedOptimizer.
+        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, several replicas have no
+            Lighthouse, or the process already has a ReplicatedOptimizer.
     """
 
     def __init__(
@@ -83,6 +93,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         extra: Mapping[str, Stateful] | None = None,
         manager: Manager | None = None,
+        *,
+        restores_data: bool = False,
     ) -> None:
         _check_data_parallel(model)
         _check_only_instance(manager)
@@ -90,13 +102,15 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if not optimizers:
             raise UsageError("the list of optimizers is empty: pass at least one")
         state = ReplicatedState(model, optimizers, dict(extra or {}))
-        if manager is None:
-            manager = make_manager(state.device().type)
-            manager.receive_in_place()
-        super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
+        chosen: Any = manager or _default_manager(state.device().type)
+        super().__init__(chosen, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
         self.model = model
-        self._checkpoints = OptimizerCheckpoints(manager, state)
-        self.sync = SyncStep(manager, state, MissedEnd(manager, self._checkpoints.load))
+        self._checkpoints = OptimizerCheckpoints(chosen, state)
+        kind = PlainStep if isinstance(chosen, LoneManager) else SyncStep
+        self.sync: Step = kind(chosen, state, MissedEnd(chosen, self._checkpoints.load))
+        self.sync.script_restores_data = restores_data
+        self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
+        self._has_loop = False
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
@@ -118,6 +132,45 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def current_step(self) -> int:
         """Returns the number of committed training steps. Base the loop counter and the data position on it."""
         return self.sync.current_step()
+
+    def steps(
+        self,
+        total: int,
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        seed: int | None = None,
+        rank: int | None = None,
+    ) -> Iterator[int]:
+        """Resumes from the run's newest checkpoint, and returns the numbers of the remaining training steps.
+
+        Call `step` once in each iteration. If that fails, its number comes again. A restarted replica skips numbers.
+
+        Between two iterations, the loop reports the step and writes the checkpoints that are due: every 30 minutes and
+        at a stop, of which it keeps two. A script's own `on_save` replaces that. After the last step, it writes the
+        final model. After a `break`, call `save(final=True)` yourself.
+
+        Args:
+            total: The step at which the training ends.
+            folder: The directory or URL for the checkpoints. Defaults to `checkpoints` in the run folder, or without
+                slurm-ft in the working directory.
+            seed: If given, each iteration begins by seeding torch, numpy and Python from it, the step and the data
+                parallel rank. Randomly drawn batches then do not repeat after a restart.
+            rank: That rank, counted across replicas. By default, it is taken from the model's DDP or FSDP.
+
+        Raises:
+            UsageError: The script has a second loop, or has not loaded a checkpoint that is in its own format.
+        """
+        if self._has_loop:
+            raise UsageError(
+                "optimizer.steps() was called twice, but it covers the whole training",
+                "use one loop over all steps, and derive the epoch or the stage from the step",
+            )
+        loop = Loop(self, total, seed, rank)
+        self._has_loop = True
+        self._folder = self._folder if folder is None else absolute(os.fspath(folder))
+        self.sync.script_restores_data |= seed is not None
+        loop.resume()
+        return loop.iterate()
 
     # -- training step
 
@@ -167,6 +220,28 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
         self.sync.average()
 
+    def average_metrics(self, **values: float | torch.Tensor) -> Mapping[str, float]:
+        """Averages numbers across replicas along with this step's gradients. Call it next to the backward pass.
+
+        Args:
+            **values: One number for each name. With several micro-batches, call it for each.
+
+        Returns:
+            A mapping that has each name's mean once `step` has returned True. The mean covers the calls in this rank
+            and in the same rank of the other replicas. All calls return the same object.
+
+        Raises:
+            UsageError: The gradients of this step have already been averaged.
+        """
+        is_outside_loader = self.sync.global_batch and self.sync.state.buffers is None
+        if self.sync.is_concluded or is_outside_loader:
+            raise UsageError(
+                "average_metrics() was called after the gradients had been averaged",
+                "call it next to backward(), and read its result after step()",
+            )
+        self.sync.metrics.add(values)
+        return self.sync.metrics.means
+
     # -- checkpoints
 
     def state_dict(self) -> State:
@@ -196,6 +271,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             loop = json.loads(state_dict[LOOP_KEY])
             self.manager.load_state_dict(loop["torchft"])
             self.sync.state.load_loop_state(loop)
+            self._after_load()
         elif not self.manager.current_step():
             message = "this state has no step, so current_step() and the data start at 0"
             warnings.warn(f"{message}: save the ReplicatedOptimizer's state_dict(), or use its save()", stacklevel=2)
@@ -204,14 +280,19 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if self.sync.preview:
             self.sync.preview.undo()
 
-    def save(self, path: str | os.PathLike[str], *, blocking: bool = True, final: bool = False) -> str:
+    def _after_load(self) -> None:
+        self.sync.state.was_loaded = True
+        if self.sync.stream:  # the script may have looked at a batch before
+            self.sync.stream.end_step([], rewind=True)
+
+    def save(self, path: str | os.PathLike[str] | None = None, *, blocking: bool = True, final: bool = False) -> str:
         """Writes a checkpoint with torch.distributed.checkpoint.
 
         Call it in all ranks, between two training steps. Only one replica writes, since all are equal. A state with NaN
         or infinity is not written, and is reported as a failed checkpoint.
 
         Args:
-            path: The checkpoint's directory or URL.
+            path: The checkpoint's directory or URL. Defaults to `final` or `step-<step>` in the folder of `steps`.
             blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
             final: Whether the checkpoint is the final result of the training. With `blocking`, all replicas then wait
                 until the write has ended, and another one takes over if the writer is lost or fails. If replica 0
@@ -221,6 +302,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             The absolute path of the checkpoint.
         """
         self.sync.state.roll_back(final=False)
+        if path is None:
+            path = f"{self._folder}/final" if final else f"{self._folder}/step-{self.current_step()}"
         folder = absolute(os.fspath(path))
         written = Future[bool]()
         id = self._handover_id() if final and blocking else ""
@@ -298,12 +381,13 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
 
         Args:
-            path: A checkpoint that `save` has written, possibly with another number of ranks. One without optimizer
-                state causes a warning.
+            path: A checkpoint that `save` has written, possibly with another number of ranks, unless each had an
+                optimizer state of its own. One without optimizer state causes a warning.
         """
         self._undo_preview()
         debug(f"loading {path}, which the script has chosen; a peer that is ahead replaces it")
         self._checkpoints.load(os.fspath(path))
+        self._after_load()
 
 
 def _before_scale(scaler: Any) -> None:
@@ -345,6 +429,17 @@ def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os
             f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: "
             "add `model = torch.nn.parallel.DistributedDataParallel(model)` before creating the optimizer"
         )
+
+
+def _default_manager(device: str) -> Manager | LoneManager:
+    if os.environ.get(env.LIGHTHOUSE):
+        manager = make_manager(device)
+        manager.receive_in_place()
+        return manager
+    require_only_replica()
+    if RankInfo.from_environ().rank == 0:
+        print("slurm-ft: there is no Lighthouse, so this is ordinary training without replicas", file=sys.stderr)
+    return LoneManager()
 
 
 def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manager:

@@ -41,6 +41,7 @@ class ReplicatedState(TrainingState):
         data: The loaders' positions at the last commit, as JSON values that are replaced and never modified.
         samplers: The StepSamplers, whose positions also advance in steps that do not commit.
         buffers: Set while a GlobalBatchLoader computes a step.
+        was_loaded: Whether it has come from a checkpoint.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ReplicatedState(TrainingState):
         self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.buffers: StepBuffers | None = None
+        self.was_loaded = False
         self._received: State = {}  # the `positions` of the peer that has healed this rank
         self._small: dict[str, bool] = {}
         self._rollback: State | None = None
@@ -122,6 +124,10 @@ class ReplicatedState(TrainingState):
         """Returns the samplers' positions behind the batches of the current step."""
         return self._received | {key: value for sampler in self.samplers for key, value in sampler.position().items()}
 
+    def has_data_position(self) -> bool:
+        has_loader = any(isinstance(part, torch.utils.data.DataLoader) for part in self.extra.values())
+        return bool(self.data or self.samplers or has_loader)
+
     def end_step(self, committed: bool) -> None:
         if committed:
             self.data = self.data | self.positions()
@@ -179,7 +185,7 @@ class ReplicatedState(TrainingState):
         result = []
         for optimizer in self.optimizers:
             samples = (
-                (p.shape, state) for p, state in optimizer.state.items() if state and torch.is_tensor(p) and p.ndim
+                (p.shape, state) for p, state in optimizer.state.items() if torch.is_tensor(p) and p.ndim and state
             )
             shape, state = next(samples, (None, {}))
             result.append({key: v.dtype for key, v in state.items() if torch.is_tensor(v) and v.shape == shape})

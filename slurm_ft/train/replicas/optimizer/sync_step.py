@@ -20,24 +20,26 @@ from __future__ import annotations
 import concurrent.futures
 import enum
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import collectives, launch_order
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
-from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
-from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.collectives import replica
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
@@ -46,20 +48,13 @@ QUORUM_PATIENCE = 0.25
 CPU_QUORUM_PATIENCE = 0.02
 """Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
 accelerator works off its queue meanwhile, but a CPU idles."""
+NO_DATA_POSITION = (
+    "the training has resumed without a data position, so it may repeat its first batches: use GlobalBatchLoader, "
+    "StreamLoader or optimizer.steps(total, seed=...), or pass restores_data=True to ReplicatedOptimizer if the script "
+    "derives its data from the step"
+)
 OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
-
-
-class StepPhase(enum.Enum):
-    """Where a rank is in the current training step."""
-
-    COMPUTING = enum.auto()
-    """It has not requested a quorum. A vote leads back here, because a GlobalBatchLoader retries a failed step."""
-    REQUESTED = enum.auto()
-    """From the quorum request to the vote. Peers may read the state, so it must not change except by a heal."""
-    COMMITTED = enum.auto()
-    FAILED = enum.auto()
-    """In COMMITTED and FAILED, the script may clip the gradients until it calls the optimizer."""
 
 
 class Trust(enum.Enum):
@@ -70,16 +65,6 @@ class Trust(enum.Enum):
     """It has jumped or taken another replica's initial weights. The next step compares its digest."""
     STALE = enum.auto()
     """That comparison has failed, so it must be healed again."""
-
-
-class NonFiniteSource(enum.IntEnum):
-    """Where the last vote found a non-finite gradient that no loss scale explains. Each implies those before it."""
-
-    NOWHERE = 0
-    IN_QUORUM = 1
-    IN_REPLICA = 2
-    IN_RANK = 3
-    """This rank is to be blamed."""
 
 
 @dataclass
@@ -101,38 +86,19 @@ class Row(NamedTuple):
     digest: float = 0
     learning_rate: float = 0
     attachment: float = 0  # in bytes
+    metrics: float = 0  # in bytes
     failed_writes: float = 0
 
 
-class SyncStep:
-    """This rank's side of the protocol.
+class SyncStep(Step):
+    """This rank's side of the protocol."""
 
-    Attributes:
-        applies: Whether the optimizer is to apply the gradients.
-        steady: Whether the current quorum is steady.
-        jumped: Whether this replica has jumped in this iteration of the script's loop.
-        global_batch: Whether a GlobalBatchLoader runs the protocol.
-        unscaled: Whether the script has called a GradScaler's `unscale_` in this step.
-        stream: The StreamLoader, if there is one.
-    """
+    manager: Manager
 
     def __init__(self, manager: Manager, state: ReplicatedState, missed_end: MissedEnd) -> None:
-        self.manager = manager
-        self.missed_end = missed_end
-        self.state = state
+        super().__init__(manager, state, missed_end)
         self._view = ManagerView(manager)
-        self.ddp = DataParallelRanks(state.model)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
-        self.phase = StepPhase.COMPUTING
-        self.nonfinite = NonFiniteSource.NOWHERE
-        self.applies = False
-        self.steady = False
-        self.jumped = False
-        self.global_batch = False
-        self.unscaled = False
-        self.stream: Any = None
-        self.failed_writes = FailedWrites()
-        self.preview: Preview | None = None
         self._step: int | None = None  # what the script sees from the quorum request until `finish`
         self._last_request = _Request()
         self._trust = Trust.VERIFIED
@@ -142,7 +108,9 @@ class SyncStep:
         self._can_overlap = False  # whether the model allows a reduction during the backward pass
         self._overlap_from = 0  # the value of `_commits` from which that is tried again
         self._nonfinite_steps = NonFiniteStreak()
-        self._exact: bool | None = None  # what the agent was last told about the data
+        self._data_mode: tuple[bool, bool] | None = None  # what the agent was last told about the data
+        self._has_checked_data = False
+        self._metric_parts: list[bytes] = []
         self._writers: list[str] | None = None  # see writers_ahead
         self._rows: list[Row] = []
         self._used: list[float] = []
@@ -158,15 +126,6 @@ class SyncStep:
             summary = replica().gather(manager.peer_summary())[0]
             self.preview = Preview(state, summary) if summary else None
 
-    @property
-    def is_concluded(self) -> bool:
-        """Whether the gradients of this step are final, and only the optimizer's step is missing."""
-        return self.phase in (StepPhase.COMMITTED, StepPhase.FAILED)
-
-    def active_preview(self) -> Preview | None:
-        """Returns the preview while it is ahead of this rank's state. Loading a checkpoint may overtake it."""
-        return self.preview if self.preview and self.preview.step > self.manager.current_step() else None
-
     def current_step(self) -> int:
         """Returns the step that the script is to see. With an active preview, this also shows that preview."""
         if preview := self.active_preview():
@@ -174,18 +133,14 @@ class SyncStep:
             return preview.step
         return int(self.manager.current_step()) if self._step is None else self._step
 
-    def data(self) -> State:
-        """Returns the loaders' positions at `current_step`."""
-        return (self.active_preview() or self.state).data
-
     def announce(self, global_batch: bool) -> None:
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
-        self.global_batch = global_batch
+        super().announce(global_batch)
         self.manager.compares_batches = not global_batch
-        exact = global_batch or self.stream is not None
-        if exact != self._exact:
-            self._exact = exact
-            progress.report_exact_data(exact)
+        retries = global_batch or self.stream is not None
+        if (global_batch, retries) != self._data_mode:
+            self._data_mode = global_batch, retries
+            progress.report_exact_data(exact=global_batch, retries=retries)
 
     @property
     def member(self) -> tuple[int, int]:
@@ -325,17 +280,13 @@ class SyncStep:
         """
         [own] = self.state.weights()
         source = self.manager.participating_rank() == 0
-        copies = collectives.broadcast_across(self.manager, list(own.values()), source, self.state.device())
+        copies = self.broadcast(list(own.values()), source)
         first = dict(zip(own, copies, strict=True))
         same = all(torch.equal(own[name], first[name]) for name in self.state.parameters(self.state.model))
         if self.failed_in_any_rank():
             return False
         self.state.load_weights([first])
         return self.in_any_rank(not same)[0]
-
-    def clear_gradients(self) -> None:
-        for parameter in self.state.optimized():
-            parameter.grad = None
 
     # -- the reduction
 
@@ -351,6 +302,7 @@ class SyncStep:
             The sum of `flags`.
         """
         compares_states = self._steady_steps <= 1 and self.member[1] > 1  # the digest costs a pass over the weights
+        metrics = self.metrics.encode()
         row = Row(
             batches=batches,
             age=0 if self.jumped else 1 + self._commits,
@@ -358,6 +310,7 @@ class SyncStep:
             digest=self.state.digest() if compares_states else 0,
             learning_rate=self.state.learning_rate(),
             attachment=attachment,
+            metrics=len(metrics),
             failed_writes=self.failed_writes.count(),
         )
         sums = self._sum(row, flags)
@@ -368,6 +321,7 @@ class SyncStep:
         if not self.failed:
             self._reject_differing_states()
             self._reject_unusable_gradients()
+        self._metric_parts = self._gather(metrics, [row.metrics for row in self._rows])
         self.applies = not self.failed
         return sums
 
@@ -429,11 +383,16 @@ class SyncStep:
 
     def exchange(self, attachment: bytes) -> list[bytes]:
         """Returns the attachments of all members that have one. Call it after `reduce`."""
-        sizes = [] if self.failed else [int(row.attachment) for row in self._rows]
-        if not any(sizes):
+        return self._gather(attachment, [row.attachment for row in self._rows])
+
+    def _gather(self, own: bytes, sizes: Sequence[float]) -> list[bytes]:
+        if self.failed or not any(sizes):
             return []
-        parts = collectives.gather_bytes(self.manager, attachment, self.member[0], sizes, self.state.device())
+        parts = collectives.gather_bytes(self.manager, own, self.member[0], list(map(int, sizes)), self.state.device())
         return [part for part in parts if part]
+
+    def broadcast(self, tensors: Sequence[torch.Tensor], is_source: bool) -> list[torch.Tensor]:
+        return collectives.broadcast_across(self.manager, tensors, is_source, self.state.device())
 
     # -- the vote
 
@@ -452,17 +411,31 @@ class SyncStep:
             self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
             self._writers = list(self.failed_writes.by_member)
             self._reducer.write(self._used, self.batches)
+            self.metrics.publish(self._metric_parts)
             if self._rows[self.member[0]].batches:
                 self._nonfinite_steps.reset()
         self._reducer.discard()
         if committed:
             self._commits += 1
+            self._check_data_position()
             position = {"step": self._step, "data": self.state.data, "moments": self.state.moments()}
             self._summary = position | self.state.small_state()
         else:
             self._after_failed_vote()
         self.ddp.own_extremes.clear()
         return committed
+
+    def _check_data_position(self) -> None:
+        """Warns at the first commit of this process if its step was restored, but nothing that continues its data."""
+        if self._has_checked_data:
+            return
+        self._has_checked_data = True
+        info = RankInfo.from_environ()
+        # A replica that is only late for its first step has not read any data before.
+        has_resumed = bool(self._step) and (self.state.was_loaded or info.is_restart)
+        has_position = self.global_batch or self.script_restores_data or self.state.has_data_position()
+        if has_resumed and not has_position and info.rank == 0:
+            warn("data_position", NO_DATA_POSITION)
 
     def _after_failed_vote(self) -> None:
         """Makes the ranks agree on why the vote has failed, and has a stale or damaged state healed again.
@@ -490,9 +463,6 @@ class SyncStep:
             warn_nonfinite(self._step)
         self._nonfinite_steps.extend(self._step)
 
-    def report_nonfinite(self) -> None:
-        report_nonfinite(self._step)
-
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
         self.phase = StepPhase.COMMITTED if committed else StepPhase.FAILED
@@ -507,13 +477,14 @@ class SyncStep:
     def average(self) -> None:
         """Runs the protocol once, for gradients of the script's own batches."""
         self.announce(global_batch=False)
+        self.skipped_syncs.complete()
         valid = self.join()
         attachment = self.stream.attachment() if self.stream and valid else b""
         self.reduce(batches=1 if valid else 0, attachment=len(attachment))
         attachments = self.exchange(attachment)
         committed = self.vote()
         if self.nonfinite is NonFiniteSource.IN_RANK:
-            self.report_nonfinite()
+            report_nonfinite(self._step)
         if self.stream:
             was_trained = committed and valid
             is_bad_batch = self.nonfinite >= NonFiniteSource.IN_REPLICA  # reading it again would fail again
@@ -532,8 +503,6 @@ class SyncStep:
             self.manager.offer_state(self._summary)
         if not self.applies:
             self.clear_gradients()
-        self.phase = StepPhase.COMPUTING
+        super().finish()
         self._step = None
-        self.jumped = False
-        self.unscaled = False
         self.expect_backward(last=not self.global_batch)

@@ -1,0 +1,138 @@
+"""The loop of `ReplicatedOptimizer.steps`: the resume, the step counter, the reports and the checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Protocol
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.nn.parallel import DistributedDataParallel
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torch_internals import fsdp_meshes, has_shards
+from slurm_ft.train.recovery import last_save
+from slurm_ft.train.recovery.on_save import on_save_by_default
+from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
+from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.progress import report
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state.rng import seed_all
+
+KEPT_CHECKPOINTS = 2
+MAX_IDLE_ITERATIONS = 20
+"""A script may skip a batch before its step. If it skips so many in a row, the loop would never end."""
+
+_trained_runs: set[Path] = set()
+"""The run folders in which a loop of this process has trained."""
+
+
+class Optimizer(Protocol):
+    """The part of ReplicatedOptimizer that a loop uses."""
+
+    sync: Step
+
+    def save(self, *, blocking: bool = True, final: bool = False) -> str: ...
+
+    def load(self, path: str) -> None: ...
+
+
+class Loop:
+    """`rank` is the data parallel rank across replicas, for seeding. It is derived from the model by default."""
+
+    def __init__(self, optimizer: Optimizer, total: int, seed: int | None, rank: int | None) -> None:
+        if not isinstance(total, int) or total < 0:
+            raise UsageError(f"optimizer.steps: the total is {total!r}", "give a whole number of training steps")
+        if rank is not None and seed is None:
+            raise UsageError("optimizer.steps: `rank` only selects a seed", "pass `seed` too, or remove `rank`")
+        self._run = RankInfo.from_environ().run
+        is_retried = env.MESH_RANK in os.environ  # a mesh calls the function again in the same process
+        if self._run in _trained_runs and not is_retried:
+            raise UsageError(
+                "optimizer.steps() would resume this training from the checkpoint of the previous one",
+                "submit each training as a run of its own",
+            )
+        self._optimizer = optimizer
+        self._total = total
+        self._seed = seed
+        needs_rank = seed is not None and rank is None
+        self._rank = _data_parallel_rank(optimizer.sync.state.model) if needs_rank else rank
+
+    def resume(self) -> None:
+        """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
+        saver = local_saver()
+        script_resumes = saver is not None and saver.used_by_script and last_save.offered_step is not None
+        if script_resumes:
+            return
+        found = last_save.last_save()
+        last = collectives.replica().broadcast(lambda: found)  # a peer may complete another one meanwhile
+        loaded_step = self._optimizer.sync.manager.current_step()
+        if last is None or last.step <= loaded_step:
+            return
+        if "://" in last.path or Path(last.path, ".metadata").is_file():
+            self._optimizer.load(last.path)
+        elif not loaded_step:
+            raise UsageError(
+                f"the training would start over: the checkpoint of step {last.step} is in the script's own format",
+                "load `last_save().path` before optimizer.steps(), including the optimizer's state_dict()",
+            )
+
+    def iterate(self) -> Iterator[int]:
+        optimizer = self._optimizer
+        sync = optimizer.sync
+        on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
+        saver = local_saver()
+        idle_iterations = 0
+        bad_batches = 0  # at the current step
+        while (step := sync.current_step()) < self._total:
+            if self._seed is not None:
+                # A failed step gets the same batch again, unless that was the cause.
+                key = step, self._rank, bad_batches + idle_iterations
+                seed_all(self._seed, "step", *key, device=sync.state.device())
+            votes = sync.manager.syncs
+
+            # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
+            with saver.postponing() if saver else contextlib.nullcontext():
+                yield step
+
+            if sync.is_concluded:  # the script has averaged the gradients, and then skipped optimizer.step()
+                sync.finish()
+            idle_iterations = idle_iterations + 1 if sync.manager.syncs == votes else 0
+            if idle_iterations == MAX_IDLE_ITERATIONS:
+                raise UsageError(
+                    f"the loop has not called the ReplicatedOptimizer's step() in {idle_iterations} iterations",
+                    "each iteration is one training step, so accumulate gradients in an inner loop",
+                )
+            if sync.current_step() != step:
+                bad_batches = 0
+            elif sync.nonfinite >= NonFiniteSource.IN_REPLICA:
+                bad_batches += 1
+            if self._run is not None:
+                _trained_runs.add(self._run)
+            report(step=sync.current_step(), total_steps=self._total)
+        optimizer.save(final=True)
+
+
+def _data_parallel_rank(model: torch.nn.Module) -> int:
+    """Returns a number that is equal in exactly those ranks of all replicas that must train the same batches."""
+    info = RankInfo.from_environ()
+    groups = [mesh.mesh.flatten().tolist() for mesh in fsdp_meshes(model)]
+    for module in model.modules():
+        is_ddp = isinstance(module, DistributedDataParallel)
+        # A smaller group of FSDP1 may be one dimension of its hybrid sharding.
+        is_whole_fsdp1 = isinstance(module, FullyShardedDataParallel) and module.world_size == info.ranks
+        if is_ddp or is_whole_fsdp1:
+            groups.append(dist.get_process_group_ranks(module.process_group))
+    if not groups and info.ranks > 1 and has_shards(model):
+        raise UsageError(
+            "optimizer.steps cannot tell which ranks of this model need the same seed",
+            "pass `rank=global_rank(data_parallel_group)`",
+        )
+    members = max(groups, key=len, default=[info.rank])
+    return info.replica * len(members) + members.index(info.rank)

@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from slurm_ft import Allocation, Cluster, Policy, ProcessMesh
 from slurm_ft.mesh import MeshFailure, SupervisionError, TrainingFinished, as_rank
-from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, last_save, on_save, report
+from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, report
 
 
 def make_model() -> torch.nn.Module:
@@ -40,19 +40,14 @@ def train(options: argparse.Namespace, checkpoints: Path) -> None:
         model = DistributedDataParallel(make_model().to(device))
         optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
 
-        on_save(lambda step: optimizer.save(checkpoints / f"step-{step}", blocking=False), every="30m", keep=2)
-        if last := last_save():
-            optimizer.load(last.path)
-
         loader = GlobalBatchLoader(make_dataset(), 32, optimizer)
-        while optimizer.current_step() < options.steps:
+        for step in optimizer.steps(options.steps, folder=checkpoints):
             for x, y in loader:  # this process's micro-batches of one step
                 loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
                 loss.backward()
             optimizer.step()
-            report(step=optimizer.current_step(), loss=loss.item())
+            report(loss=loss.item())
 
-        optimizer.save(checkpoints / "final", final=True)
         dist.destroy_process_group()
 
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
-from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, last_save, on_save, report
+from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, report
 
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 2000
 
@@ -30,25 +30,18 @@ for layer in (model[0], model[2], model):
 # ReplicatedOptimizer connects the replicas: each training step uses their average gradient.
 optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
 
-# Write a checkpoint every 30 minutes and before the time limit, keep the newest two, and resume from the last one.
-# --save-every and --keep-saves override these values.
-output = os.environ.get("SLURM_FT_RUN", ".")
-on_save(lambda step: optimizer.save(f"{output}/checkpoints/step-{step}", blocking=False), every="30m", keep=2)
-if last := last_save():
-    optimizer.load(last.path)
-
 # Replace this with your dataset. Each step trains the same examples, whichever replicas fail. By default a step has one
 # micro-batch per rank; set global_batch_size to accumulate more.
 inputs = torch.randn(10_000, 32, generator=torch.Generator().manual_seed(0))
 data = TensorDataset(inputs, inputs.sin().sum(1, keepdim=True))
 loader = GlobalBatchLoader(data, 32, optimizer)
 
-while optimizer.current_step() < STEPS:
+# The loop resumes after a stop, saves every 30 minutes and before the time limit, and writes the final model.
+for step in optimizer.steps(STEPS):
     for x, y in loader:  # this rank's micro-batches of one step, and more if a replica is absent
         loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
         loss.backward()
     optimizer.step()
-    report(step=optimizer.current_step(), loss=loss.item())
+    report(loss=loss.item())
 
-optimizer.save(f"{output}/checkpoints/final", final=True)
 dist.destroy_process_group()

@@ -25,7 +25,7 @@ def fault(action, step, *replicas):
 def with_faults(name, *faults):
     """Returns a template that runs the code `faults` after each step, and has the initial weights of `plain_model`."""
     program = (ROOT / "sbatch_templates" / name).read_text()
-    report = re.search(r"^( +)report\(step=.*\n", program, re.MULTILINE)
+    report = re.search(r"^( +)report\(.*\n", program, re.MULTILINE)
     program = program.replace(report[0], report[0] + textwrap.indent("".join(faults), report[1]))
     return program.replace("\nmodel = torch.nn", "\ntorch.manual_seed(0)\nmodel = torch.nn")
 

@@ -34,7 +34,8 @@ def test_forwarded_packet_has_only_its_declared_fields() -> None:
     for rank in (0, 1):
         aggregator.handle_packet(rank, packet("data_mode", exact=True, attempt=9, other=1))
     del sent[0]["age"]
-    assert sent == [{"type": "data_mode", "attempt": 3, "rank": 0, "exact": True, "skipped_step": None}]
+    declared = {"exact": True, "skipped_step": None, "retries": None}
+    assert sent == [{"type": "data_mode", "attempt": 3, "rank": 0, **declared}]
 
 
 def test_controller_accepts_all_forwarded_packets() -> None:

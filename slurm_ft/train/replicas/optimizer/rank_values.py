@@ -27,8 +27,8 @@ _OWN_KEY = re.compile(r"rank_\d+_of_(?P<ranks>\d+)\.(?P<key>.*)", re.DOTALL)
 
 
 class SavePlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
-    def set_up_planner(self, *args: Any, **kwargs: Any) -> None:
-        super().set_up_planner(*args, **kwargs)
+    def set_up_planner(self, state_dict: State, storage_meta: Any = None, is_coordinator: bool = False) -> None:
+        super().set_up_planner(state_dict, storage_meta, is_coordinator)
         for key in _differing_keys(self.state_dict):
             own = _own_key(key)
             self.state_dict[own] = self.state_dict.pop(key)
@@ -45,8 +45,8 @@ class LoadPlanner(dcp.DefaultLoadPlanner):  # type: ignore[misc]
 
     requested: frozenset[str] = frozenset()
 
-    def set_up_planner(self, *args: Any, **kwargs: Any) -> None:
-        super().set_up_planner(*args, **kwargs)
+    def set_up_planner(self, state_dict: State, metadata: Any = None, is_coordinator: bool = False) -> None:
+        super().set_up_planner(state_dict, metadata, is_coordinator)
         self.requested = frozenset(self.state_dict)
         for key in self.requested:
             if (own := _own_key(key)) in self.metadata.state_dict_metadata:

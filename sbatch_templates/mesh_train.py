@@ -41,7 +41,7 @@ def train(options: argparse.Namespace, checkpoints: Path) -> None:
         optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
 
         loader = GlobalBatchLoader(make_dataset(), 32, optimizer)
-        for step in optimizer.steps(options.steps, folder=checkpoints):
+        for _ in optimizer.steps(options.steps, folder=checkpoints):
             for x, y in loader:  # this process's micro-batches of one step
                 loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
                 loss.backward()

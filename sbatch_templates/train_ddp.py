@@ -36,7 +36,7 @@ data = TensorDataset(inputs, inputs.sin().sum(1, keepdim=True))
 loader = GlobalBatchLoader(data, 32, optimizer)
 
 # The loop resumes after a stop, saves every 30 minutes and before the time limit, and writes the final model.
-for step in optimizer.steps(STEPS):
+for _ in optimizer.steps(STEPS):
     for x, y in loader:  # this rank's micro-batches of one step, and more if a replica is absent
         loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
         loss.backward()

@@ -20,6 +20,7 @@ import traceback
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
+from multiprocessing.connection import wait
 from typing import Any
 
 from slurm_ft.agent.network import free_port
@@ -220,6 +221,20 @@ class Run:
         self.agent.close()
         self._ports.close()
         self.lighthouse.shutdown()
+
+
+def trained(run: Any, processes: list[Any]) -> list[dict[str, Any]]:
+    """Returns the final reports of these processes. Fails with the logs if one exits with an error."""
+    left = {process.sentinel: process for process in processes}
+    while left:
+        ended = wait(list(left), DEADLINE)
+        if not ended:
+            raise WaitTimeout(f"{len(left)} processes hang:\n{run.log(0)[-3000:]}")
+        for sentinel in ended:
+            process = left.pop(sentinel)
+            process.join()
+            assert process.exitcode == 0, run.log(0)[-3000:] + run.log(1)[-3000:]
+    return run.agent.wait(lambda event: event["type"] == "trained", count=len(processes))
 
 
 def _child(environment: dict[str, str], log: str, work: Callable[..., None], arguments: Any) -> None:

@@ -182,7 +182,7 @@ def refusals() -> None:
         UsageError, match=r"2 ranks of this replica do not share gradients.*model = torch.nn.parallel.Distr"
     ):
         ReplicatedOptimizer(net, optimizer)
-    os.environ["WORLD_SIZE"] = "1"
+    os.environ |= {"WORLD_SIZE": "1", "NUM_REPLICA_GROUPS": "2"}
     with pytest.raises(UsageError, match="no Lighthouse"):
         ReplicatedOptimizer(net, optimizer)
 

@@ -2,30 +2,12 @@
 
 from __future__ import annotations
 
-from multiprocessing.connection import wait
-from typing import Any
-
 import pytest
 import replicas
 import replicated_workers as workers
-
-from tests.waiting import WaitTimeout
+from replicas import trained
 
 KINDS = pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-
-
-def trained(run: Any, processes: list[Any]) -> list[dict[str, Any]]:
-    """Returns the final reports of these processes. Fails with the logs if one exits with an error."""
-    left = {process.sentinel: process for process in processes}
-    while left:
-        ended = wait(list(left), replicas.DEADLINE)
-        if not ended:
-            raise WaitTimeout(f"{len(left)} processes hang:\n{run.log(0)[-3000:]}")
-        for sentinel in ended:
-            process = left.pop(sentinel)
-            process.join()
-            assert process.exitcode == 0, run.log(0)[-3000:] + run.log(1)[-3000:]
-    return run.agent.wait(lambda event: event["type"] == "trained", count=len(processes))
 
 
 @KINDS

@@ -14,12 +14,12 @@ from slurm_ft.observe.work import Skipped, Work
 from tests.histories import T0, History, long_run, write_run
 
 
-def history(exact, again=False, skipped_step=None):
+def history(exact, again=False, skipped_step=None, retries=None):
     """Ten steps, each reported after its commit. Replica 1 dies in step 4, and is healed in step 7."""
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica).joins(2.0, replica).progressed(5.0, replica)
-    h.at(3, Kind.DATA_MODE, 0, attempt=1, exact=exact, skipped_step=skipped_step)
+    h.at(3, Kind.DATA_MODE, 0, attempt=1, exact=exact, skipped_step=skipped_step, retries=retries)
     for step in range(10):
         h.commit(10 + step, 0, step, lost=1, again=again and step == 4)
         if not 4 <= step < 7:
@@ -52,6 +52,7 @@ def test_last_lines_prefer_the_programs_own_count():
     [
         ({"exact": False}, Skipped(16, 4, 1)),
         ({"exact": False, "again": True}, Skipped(16, 4, 0)),
+        ({"exact": False, "retries": True}, Skipped(16, 4, 0)),
         ({"exact": True}, Skipped(20, 0, 0)),
         ({"exact": True, "skipped_step": 2}, Skipped(18, 0, 2)),
     ],

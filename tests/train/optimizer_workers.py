@@ -66,6 +66,20 @@ class MasterWeights(torch.optim.Optimizer):
             parameter.copy_(master.sub_(parameter.grad.double() / 3, alpha=0.05))
 
 
+class Factored(torch.optim.Optimizer):
+    """Has one value per row, so under FSDP its state is a DTensor of another shape than the parameter."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.05})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            squares = parameter.grad.square().sum(1, keepdim=True) if parameter.ndim == 2 else parameter.grad.square()
+            total = self.state[parameter].setdefault("rows", torch.ones_like(squares)).add_(squares)
+            parameter.sub_(parameter.grad / total, alpha=0.05)
+
+
 def zero_redundancy(parameters):
     from torch.distributed.optim import ZeroRedundancyOptimizer  # its import gives a DeprecationWarning
 
@@ -74,7 +88,7 @@ def zero_redundancy(parameters):
 
 OPTIMIZERS = {
     "adam": torch.optim.AdamW,
-    "adafactor": torch.optim.Adafactor,
+    "factored": Factored,
     "research": Research,
     "master": MasterWeights,
     "rows": RowSharded,

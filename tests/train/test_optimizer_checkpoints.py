@@ -9,7 +9,7 @@ from replicas import trained
 
 
 @pytest.mark.parametrize(
-    ("wrapper", "names"), [("ddp", list(workers.OPTIMIZERS)), ("fsdp", ["adam", "adafactor", "research", "master"])]
+    ("wrapper", "names"), [("ddp", list(workers.OPTIMIZERS)), ("fsdp", ["adam", "factored", "research", "master"])]
 )
 def test_a_resumed_and_a_healed_replica_train_on_like_the_original(start_run, tmp_path, wrapper, names):
     run = start_run(1)

@@ -98,7 +98,9 @@ def _hook_torch_save(torch: ModuleType) -> None:
     @wrap("saves", torch, "save")
     def save(original: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
         before_save.emit(f, obj)
-        return original(obj, f, *args, **kwargs)
+        result = original(obj, f, *args, **kwargs)
+        after_save.emit(f, obj)
+        return result
 
 
 @applying("saves")
@@ -107,7 +109,9 @@ def _hook_safetensors_save(module: ModuleType) -> None:
     def serialize_file(original: Any, *args: Any, **kwargs: Any) -> Any:
         file = args[1] if len(args) > 1 else kwargs.get("filename")  # another signature must not fail the save
         before_save.emit(file, None)
-        return original(*args, **kwargs)
+        result = original(*args, **kwargs)
+        after_save.emit(file, None)
+        return result
 
 
 @applying("loads")
@@ -142,10 +146,11 @@ def _hook_safetensors_load(module: ModuleType) -> None:
         return file
 
 
-before_save: Publisher[Callable[[Any, Any], None]] = Publisher(
-    _on_import({"torch": _hook_torch_save, "safetensors.torch": _hook_safetensors_save})
-)
+_hook_saves = _on_import({"torch": _hook_torch_save, "safetensors.torch": _hook_safetensors_save})
+before_save: Publisher[Callable[[Any, Any], None]] = Publisher(_hook_saves)
 """Precedes torch.save(), with the path or file object and the object. For a write of safetensors, that is None."""
+after_save: Publisher[Callable[[Any, Any], None]] = Publisher(_hook_saves)
+"""Follows such a save with the same arguments, unless it has raised an error."""
 after_load: Publisher[Callable[[Any], None]] = Publisher(_on_import({"torch": _hook_torch_load}))
 """Follows a successful torch.load(), with the path or file object."""
 after_map: Publisher[Callable[[Any], None]] = Publisher(

@@ -6,6 +6,7 @@ Shards are plain tensors, so a replica that sends them to a peer sends nothing o
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -23,6 +24,8 @@ from slurm_ft.train.state.dtensor import DTensor
 State = dict[str, Any]
 Stateful = Any
 """An object with `state_dict()` and `load_state_dict(state)`."""
+SHARDINGS = "slurm_ft_shardings"
+"""In an optimizer's state, the shape and `shard_dims` of each DTensor that has another shape than its parameter."""
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -67,16 +70,33 @@ def own_state_dict(optimizer: torch.optim.Optimizer) -> State:
 
 def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
     """Returns `own_state_dict` with local shards instead of DTensors."""
+    own = own_state_dict(optimizer)
+    parameters = dict(enumerate(parameters_of(optimizer)))
+    shardings = {
+        (number, key): (tuple(value.shape), shard_dims(value))
+        for number, entries in own["state"].items()
+        if isinstance(parameters.get(number), DTensor)
+        for key, value in entries.items()
+        if isinstance(value, DTensor) and value.shape != parameters[number].shape
+    }
     with torch.no_grad():
-        state: State = map_tensors(local_shard, own_state_dict(optimizer))
-    return state
+        state: State = map_tensors(local_shard, own)
+    return state | {SHARDINGS: shardings}
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None:
     """Loads the result of `optimizer_state` or `own_state_dict`, even if the optimizer has not stepped yet."""
     parameters = dict(enumerate(parameters_of(optimizer)))
+    state = dict(state)
+    shardings = state.pop(SHARDINGS, {})
+
+    def as_sharded(number: int, key: str, value: Any) -> Any:
+        if (number, key) in shardings:
+            return _from_shard(value, parameters[number], *shardings[number, key])
+        return _as_sharded(value, parameters[number])
+
     of_parameters = {
-        number: {key: _as_sharded(value, parameters[number]) for key, value in entries.items()}
+        number: {key: as_sharded(number, key, value) for key, value in entries.items()}
         for number, entries in state["state"].items()
         if number in parameters  # some optimizers also keep a counter there, under a name
     }
@@ -96,6 +116,24 @@ def _undo_casts(loaded: State, saved: State) -> None:
             continue
         if cast.dtype != value.dtype:
             loaded[key] = value.to(cast.device)
+
+
+def shard_dims(tensor: DTensor) -> list[int | None]:
+    """Returns the dimension that each dimension of the mesh divides, or None. Unlike placements, that is plain data."""
+    return [getattr(placement, "dim", None) for placement in tensor.placements]
+
+
+def placements_of(dims: Sequence[int | None]) -> list[Any]:
+    """Reverses `shard_dims`."""
+    from torch.distributed.tensor import Replicate, Shard
+
+    return [Replicate() if dim is None else Shard(dim) for dim in dims]
+
+
+def _from_shard(shard: torch.Tensor, parameter: DTensor, shape: Sequence[int], dims: Sequence[int | None]) -> DTensor:
+    whole = torch.empty(shape, device="meta")
+    mesh = parameter.device_mesh
+    return DTensor.from_local(shard, mesh, placements_of(dims), shape=whole.shape, stride=whole.stride())
 
 
 def _as_sharded(value: Any, parameter: torch.Tensor) -> Any:

@@ -22,7 +22,7 @@ def commit():
 
 
 def saves(saved, file="results"):
-    return lambda: observer.before_save.emit(file, saved)
+    return lambda: observer.after_save.emit(file, saved)
 
 
 def in_background(action):
@@ -38,6 +38,10 @@ def writes_shard():
     observer.before_write.emit("out/__0_0.distcp", 0)
 
 
+def writes_metadata():
+    observer.before_write.emit("out/.metadata.tmp", 0)
+
+
 WEIGHTS = saves(MODEL.state_dict())
 
 
@@ -48,7 +52,8 @@ WEIGHTS = saves(MODEL.state_dict())
         pytest.param([commit, WEIGHTS, saves({"loss": 0.1})], True, id="weights and then metrics"),
         pytest.param([commit, saves({"model": MODEL, "optimizer": OPTIMIZERS[0].state_dict()})], True, id="state"),
         pytest.param([commit, saves(None)], True, id="safetensors"),
-        pytest.param([commit, writes_shard], True, id="distributed checkpoint"),
+        pytest.param([commit, writes_shard, writes_metadata], True, id="distributed checkpoint"),
+        pytest.param([commit, writes_shard], False, id="failed distributed checkpoint"),
         pytest.param([commit, WEIGHTS, commit], False, id="before the last commit"),
         pytest.param([WEIGHTS], False, id="without a commit"),
         pytest.param([commit, saves({"loss": torch.ones(3)}, "model.pt")], False, id="metrics"),
@@ -56,11 +61,11 @@ WEIGHTS = saves(MODEL.state_dict())
         pytest.param([commit, saves({"optimizer": OPTIMIZERS[0].state_dict(), "step": 9})], False, id="no model"),
         pytest.param([commit, saves(OPTIMIZERS[0].state_dict())], False, id="optimizer"),
         pytest.param([commit, saves(MODEL.state_dict(), io.BytesIO())], False, id="buffer"),
-        pytest.param([commit, in_background(WEIGHTS), in_background(writes_shard)], False, id="earlier step"),
+        pytest.param([commit, in_background(WEIGHTS), in_background(writes_metadata)], False, id="earlier step"),
     ],
 )
 def test_report(monkeypatch, actions, is_reported):
-    events = (progress, "step_committed"), (ending, "succeeded"), (observer, "before_save"), (observer, "before_write")
+    events = (progress, "step_committed"), (ending, "succeeded"), (observer, "after_save"), (observer, "before_write")
     for module, name in events:
         monkeypatch.setattr(module, name, Publisher())
     monkeypatch.setattr(exits, "before_direct_exit", lambda callback: None)
@@ -74,3 +79,13 @@ def test_report(monkeypatch, actions, is_reported):
     assert not sent
     ending.succeeded.emit()
     assert sent == ["weights_saved"] * is_reported
+
+
+def test_a_save_that_fails_is_not_followed_by_its_event(monkeypatch, tmp_path):
+    saved = []
+    monkeypatch.setattr(observer.after_save, "subscribers", ())
+    observer.after_save.subscribe(lambda file, value: saved.append(file.name))
+    with pytest.raises(RuntimeError, match="does not exist"):
+        torch.save(MODEL.state_dict(), tmp_path / "missing" / "first.pt")
+    torch.save(MODEL.state_dict(), tmp_path / "second.pt")
+    assert saved == ["second.pt"]

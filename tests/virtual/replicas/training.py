@@ -308,6 +308,8 @@ class Training:
             draft.revoke_earlier()
             self.disk[folder] = witness.state
             self.shards[folder] = shards
+        if self.script.has_own_manager:
+            observer.after_save.emit(folder, None)
         pause(f"has written {what}")
         return not any(ranks.gather(is_revoked))
 

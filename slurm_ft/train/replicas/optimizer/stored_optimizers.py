@@ -22,7 +22,7 @@ from torch.distributed import tensor as dtensor
 
 from slurm_ft.train.patches.torch_internals import map_leaves, map_tensors
 from slurm_ft.train.state.codec import SCALARS, dtype_of
-from slurm_ft.train.state.shards import State, load_optimizer_state, local, own_state_dict
+from slurm_ft.train.state.shards import State, load_optimizer_state, local, own_state_dict, placements_of, shard_dims
 from slurm_ft.train.state.tensor_bytes import is_plain
 
 LAYOUT_KEY = "optimizer_layouts"
@@ -113,7 +113,7 @@ class StoredOptimizers:
         has_owners_mesh = isinstance(owner, dtensor.DTensor) and owner.device_mesh == tensor.device_mesh
         is_simple = all(type(each) in (dtensor.Shard, dtensor.Replicate) for each in tensor.placements)
         self.is_supported &= has_owners_mesh and is_simple
-        return [getattr(placement, "dim", None) for placement in tensor.placements]
+        return shard_dims(tensor)
 
     # -- loading
 
@@ -159,8 +159,7 @@ class StoredOptimizers:
         if sharding is not None and isinstance(owner, dtensor.DTensor):
             mesh = owner.device_mesh
             dims = ([None] * mesh.ndim + sharding)[-mesh.ndim :]  # HSDP has one more dimension in front
-            placements = [dtensor.Replicate() if dim is None else dtensor.Shard(dim) for dim in dims]
-            return dtensor.empty(*shape, dtype=dtype, device_mesh=mesh, placements=placements)
+            return dtensor.empty(*shape, dtype=dtype, device_mesh=mesh, placements=placements_of(dims))
         return torch.empty(shape, dtype=dtype, device="cpu" if description["is_cpu"] else device)
 
 

@@ -11,15 +11,18 @@ from typing import Any
 
 from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.monitors.own_saves import SHARD_SUFFIX, Content, content_of, has_trained_shapes
+from slurm_ft.train.runtime.monitors.own_saves import Content, content_of, has_trained_shapes
 from slurm_ft.train.runtime.stopping import ending
+
+METADATA_SUFFIX = ".metadata.tmp"
+"""torch.distributed.checkpoint writes this file last, once all ranks have written their shards."""
 
 
 class FinalWeights:
     """Sees saves by torch.save, safetensors and torch.distributed.checkpoint, from the first commit on.
 
-    Only the thread that commits counts, because another may still be writing the weights of an earlier step. The report
-    waits until the program has succeeded, and so has completed its save.
+    Only the thread that commits counts, because another may still be writing the weights of an earlier step. A save
+    that fails does not count, since the script may catch its error. The report waits until the program has succeeded.
     """
 
     def __init__(self, channel: progress.Channel) -> None:
@@ -32,14 +35,14 @@ class FinalWeights:
 
     def _on_commit(self) -> None:
         if self._training_thread is None:
-            observer.before_save.subscribe(self._before_save)
+            observer.after_save.subscribe(self._after_save)
             observer.before_write.subscribe(self._before_write)
             ending.succeeded.subscribe(self._report)
             exits.before_direct_exit(self._report)
         self._training_thread = threading.get_ident()
         self._are_saved = False
 
-    def _before_save(self, file: Any, saved: Any) -> None:
+    def _after_save(self, file: Any, saved: Any) -> None:
         if self._are_saved or threading.get_ident() != self._training_thread:
             return
         with contextlib.suppress(Exception):  # the object may be of any kind
@@ -48,7 +51,7 @@ class FinalWeights:
             self._are_saved = is_file and may_be_model and has_trained_shapes(saved)
 
     def _before_write(self, path: str, flags: int) -> None:
-        if path.endswith(SHARD_SUFFIX) and threading.get_ident() == self._training_thread:
+        if path.endswith(METADATA_SUFFIX) and threading.get_ident() == self._training_thread:
             self._are_saved = True
 
     def _report(self) -> None:

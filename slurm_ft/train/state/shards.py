@@ -77,7 +77,7 @@ def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
         for number, entries in own["state"].items()
         if isinstance(parameters.get(number), DTensor)
         for key, value in entries.items()
-        if isinstance(value, DTensor) and value.shape != parameters[number].shape
+        if _has_own_sharding(value, parameters[number])
     }
     with torch.no_grad():
         state: State = map_tensors(local_shard, own)
@@ -116,6 +116,12 @@ def _undo_casts(loaded: State, saved: State) -> None:
             continue
         if cast.dtype != value.dtype:
             loaded[key] = value.to(cast.device)
+
+
+def _has_own_sharding(value: Any, parameter: torch.Tensor) -> bool:
+    if not isinstance(value, DTensor) or value.shape == parameter.shape:
+        return False
+    return not any(placement.is_partial() for placement in value.placements)  # which `shard_dims` cannot express
 
 
 def shard_dims(tensor: DTensor) -> list[int | None]:

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, SupportsIndex
 
 import torch
 import torch.distributed as dist
@@ -47,7 +47,7 @@ class Loop:
     """`rank` is the data parallel rank across replicas, for seeding. It is derived from the model by default."""
 
     def __init__(self, optimizer: Optimizer, total: int, seed: int | None, rank: int | None) -> None:
-        if not isinstance(total, int) or total < 0:
+        if not isinstance(total, SupportsIndex) or total < 0:
             raise UsageError(f"optimizer.steps: the total is {total!r}", "give a whole number of training steps")
         if rank is not None and seed is None:
             raise UsageError("optimizer.steps: `rank` only selects a seed", "pass `seed` too, or remove `rank`")
@@ -59,7 +59,7 @@ class Loop:
                 "submit each training as a run of its own",
             )
         self._optimizer = optimizer
-        self._total = total
+        self._total = int(total)
         self._seed = seed
         needs_rank = seed is not None and rank is None
         self._rank = _data_parallel_rank(optimizer.sync.state.model) if needs_rank else rank

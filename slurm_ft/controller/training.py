@@ -159,7 +159,7 @@ class TrainingTracker:
             text = (
                 f"replicas {min(other, replica)} and {max(other, replica)} train the same batches, which wastes their "
                 "work: RANK, WORLD_SIZE and DistributedSampler cover only one replica. Use GlobalBatchLoader, or "
-                "divide and seed the data by REPLICA_GROUP_ID * WORLD_SIZE + RANK; see `slurm-ft docs replicas data`"
+                "divide and seed the data by slurm_ft.train.global_rank(); see `slurm-ft docs replicas data`"
             )
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(SAME_BATCHES, text))
 

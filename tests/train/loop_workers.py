@@ -91,14 +91,50 @@ def leftover_no_sync(kind, has_lighthouse):
     send("trained")
 
 
+def probe_in_one_rank():
+    """DDP marks a pass without gradients like one under no_sync."""
+    start()
+    model = wrapped("ddp")
+    optimizer = replicated(model)
+    compiled = torch.compile(model, backend="eager")
+    for step in optimizer.steps(STEPS):
+        optimizer.zero_grad()
+        with skipping_sync(model) if step % 2 else contextlib.nullcontext():
+            compiled(INPUTS.chunk(2)[dist.get_rank()]).square().mean().backward()
+        if dist.get_rank() == 0:
+            with torch.no_grad():
+                model(INPUTS)
+        optimizer.step()
+    assert_plain_weights(model, [INPUTS] * STEPS)
+    send("trained")
+
+
+def spawned_ranks():
+    """torch.multiprocessing.spawn sets none of torchrun's variables."""
+    start(has_lighthouse=False)
+    del os.environ["RANK"], os.environ["WORLD_SIZE"]
+    optimizer = replicated(wrapped("ddp"))
+    next(optimizer.steps(1, seed=0))
+    own = [random.random(), api.StepSampler(INPUTS, 2, optimizer).batch(0)]
+    own.append(next(iter(api.GlobalBatchLoader(range(9), 2, optimizer))).tolist())
+    both = [None] * 2
+    dist.all_gather_object(both, own)
+    assert all(first != second for first, second in zip(*both, strict=True))
+    send("trained")
+
+
 def fsdp1_no_sync():
     start()
     model = wrapped("fsdp1")
     loader = api.GlobalBatchLoader(INPUTS, 2, replicated(model), GLOBAL_BATCH)
+    bound_earlier = model.no_sync
     with pytest.raises(UsageError, match="no_sync"):
         for x in loader:
-            with model.no_sync():
-                model(x).sum().backward()
+            with bound_earlier():
+                model(x)
+    with pytest.raises(UsageError, match="no_sync"):
+        for _ in loader:
+            model.no_sync()
     send("trained")
 
 
@@ -188,6 +224,63 @@ def saves_between_iterations(folder):
     send("trained")
 
 
+def early_stop(folder):
+    start(has_lighthouse=False)
+
+    def train(total):
+        model = network()
+        optimizer = replicated(model)
+        api.on_save(lambda step: None)
+        api.last_save()  # only to look
+        steps = []
+        for step in optimizer.steps(total, folder=folder):
+            step_once(model, optimizer)
+            steps.append(step)
+            if step == 1:
+                optimizer.save(final=True)
+                break
+        return steps
+
+    assert train(4) == [0, 1]
+    list_checkpoint(2, folder / "final")
+    assert train(4) == []
+    list_checkpoint(2, folder / "final")
+    assert train(5) == [2, 3, 4]
+    send("trained")
+
+
+def default_batch_size_after_resume(folder):
+    start(has_lighthouse=False)
+
+    def train(batch_size):
+        model = network()
+        optimizer = replicated(model)
+        loader = api.GlobalBatchLoader(INPUTS, batch_size, optimizer)
+        for _ in optimizer.steps(8 // loader.global_batch_size, folder=folder):
+            for x in loader:
+                model(x).sum().backward()
+            optimizer.step()
+
+    train(4)
+    list_checkpoint(2, folder / "final")
+    with pytest.raises(UsageError, match="pass global_batch_size=4"):
+        train(2)
+    send("trained")
+
+
+def saves_in_rank_0(folder):
+    os.environ["SLURM_FT_SAVES"] = json.dumps({"every": "2"})
+    start(has_lighthouse=False)
+    model = wrapped("ddp")
+    optimizer = replicated(model)
+    if dist.get_rank() == 0:
+        api.on_save(lambda step: None)
+    for _ in optimizer.steps(STEPS, folder=folder):
+        step_once(model, optimizer)
+    assert [path.name for path in folder.iterdir()] == ["final"]
+    send("trained")
+
+
 def own_saves(folder, how):
     os.environ["SLURM_FT_SAVES"] = json.dumps({"every": "2"})
     start(has_lighthouse=False)
@@ -249,7 +342,8 @@ def resumed(folder, data):
     stream = api.StreamLoader(StatefulDataLoader(INPUTS, 4), optimizer) if data == "stream" else None
     if folder.exists():
         optimizer.load(folder)
-    for _ in range(2):
-        step_once(model, optimizer, next(stream) if stream else INPUTS)
+    batches = iter(torch.utils.data.DataLoader(INPUTS, 4)) if data == "seeded loader" else stream
+    for _ in optimizer.steps(optimizer.current_step() + 2, seed=0 if "seeded" in data else None):
+        step_once(model, optimizer, INPUTS if batches is None else next(batches))
     optimizer.save(folder)
     send("trained")

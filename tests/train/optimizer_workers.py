@@ -208,3 +208,44 @@ def load_with_one_rank(folder):
     dcp.load({"optimizer": state}, checkpoint_id=folder / "adam")
     assert_same(state["state"]["0.weight"], torch.load(folder / "adam.pt")["optimizers"][0]["state"][0])
     send("trained")
+
+
+def unfreeze_later(folder, guard):
+    """The script adds a group at step 1. After a resume, it tells that by the groups, or by a variable of its own."""
+    start()
+
+    def train(until):
+        torch.manual_seed(0)
+        net = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 1))
+        optimizer = ReplicatedOptimizer(net, torch.optim.AdamW(net[1].parameters()))
+        if (folder / "saved").exists():
+            optimizer.load(folder / "saved")
+        is_frozen = True
+        while (step := optimizer.current_step()) < until:
+            if step >= 1 and (is_frozen if guard == "variable" else len(optimizer.param_groups) == 1):
+                optimizer.add_param_group({"params": net[0].requires_grad_().parameters(), "lr": 0.1})
+                is_frozen = False
+            optimizer.zero_grad()
+            net(torch.ones(2, 4)).square().sum().backward()
+            optimizer.step()
+        return optimizer
+
+    expected = train(5).model.state_dict()
+    train(3).save(folder / "saved")
+    assert_same(train(5).model.state_dict(), expected)
+    send("trained")
+
+
+def other_dtype(folder):
+    start()
+    for dtype in (torch.float32, torch.bfloat16):
+        net = torch.nn.Linear(4, 4).to(dtype)
+        optimizer = ReplicatedOptimizer(net, torch.optim.AdamW(net.parameters()))
+        if dtype is torch.bfloat16:
+            optimizer.load(folder / "saved")
+        net(torch.ones(2, 4, dtype=dtype)).sum().backward()
+        optimizer.step()
+        optimizer.save(folder / "saved")
+    state = optimizer.state[net.weight]
+    assert (state["exp_avg"].dtype, state["step"].dtype, state["step"].item()) == (torch.bfloat16, torch.float32, 2)
+    send("trained")

@@ -35,6 +35,14 @@ def test_a_leftover_no_sync_drops_no_gradient_and_metrics_cover_all_replicas(tra
     train(workers.leftover_no_sync, kind, replicas > 1, replicas=replicas, ranks=2)
 
 
+def test_a_pass_without_gradients_in_one_rank_starts_no_collective(train):
+    train(workers.probe_in_one_rank, ranks=2)
+
+
+def test_ranks_that_the_script_has_spawned_get_different_data(train):
+    train(workers.spawned_ranks, ranks=2)
+
+
 def test_no_sync_of_fsdp1_is_refused_in_the_first_step(train):
     train(workers.fsdp1_no_sync, ranks=2)
 
@@ -72,11 +80,25 @@ def test_the_scripts_own_saves_win_and_are_not_deleted(train, tmp_path, how):
     assert packets(run, "can_save")[-1]["keep"] == 0
 
 
+def test_a_callback_in_rank_0_alone_wins_in_all_ranks(train, tmp_path):
+    train(workers.saves_in_rank_0, tmp_path / "checkpoints", ranks=2)
+
+
+def test_a_loop_that_has_stopped_early_trains_on_only_with_another_total(train, tmp_path):
+    assert "has already ended at step 2" in train(workers.early_stop, tmp_path / "checkpoints").log(0)
+
+
+def test_a_total_from_an_outdated_batch_size_is_refused(train, tmp_path):
+    train(workers.default_batch_size_after_resume, tmp_path / "checkpoints")
+
+
 def test_mistakes_in_the_loop_have_a_remedy(train, tmp_path):
     train(workers.misuse, tmp_path)
 
 
-@pytest.mark.parametrize(("data", "warnings"), [("own", 1), ("declared", 0), ("stream", 0)])
+@pytest.mark.parametrize(
+    ("data", "warnings"), [("own", 1), ("declared", 0), ("stream", 0), ("seeded", 0), ("seeded loader", 1)]
+)
 def test_a_resume_without_a_data_position_warns_once(train, tmp_path, data, warnings):
     first, second = (train(workers.resumed, tmp_path / "checkpoint", data) for _ in range(2))
     assert [run.log(0).count("without a data position") for run in (first, second)] == [0, warnings]
@@ -91,9 +113,10 @@ def test_one_of_several_replicas_never_trains_alone(environ):
 
 def test_a_rank_whose_environment_was_cleared_never_trains_alone(monkeypatch):
     plain_step.require_only_replica({})
-    with subprocess.Popen([sys.executable, "-c", "input()", plain_step.AGENT_MODULE], stdin=subprocess.PIPE) as agent:
+    command = [sys.executable, "-c", "import sys; print(flush=True); sys.stdin.read()", plain_step.AGENT_MODULE]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
+        agent.stdout.readline()  # only then does /proc show its command line
         monkeypatch.setattr(plain_step.os, "getppid", lambda: agent.pid)
         plain_step.require_only_replica({"NUM_REPLICA_GROUPS": "1"})
         with pytest.raises(UsageError, match="--cleanenv"):
             plain_step.require_only_replica({})
-        agent.kill()

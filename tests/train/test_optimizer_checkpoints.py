@@ -23,3 +23,14 @@ def test_another_number_of_ranks_gets_the_state_or_a_refusal(start_run, tmp_path
     second = start_run(1)
     trained(second, second.start(workers.load_with_one_rank, tmp_path, replica=0))
     assert "extra.seen.total differs among the 2 ranks" in second.log(0)
+
+
+@pytest.mark.parametrize("guard", ["groups", "variable"])
+def test_a_group_that_was_added_later_trains_on(start_run, tmp_path, guard):
+    run = start_run(1)
+    trained(run, run.start(workers.unfreeze_later, tmp_path, guard, replica=0))
+
+
+def test_moments_follow_a_model_that_is_loaded_in_another_dtype(start_run, tmp_path):
+    run = start_run(1)
+    trained(run, run.start(workers.other_dtype, tmp_path, replica=0))

@@ -55,8 +55,8 @@ class GlobalBatchLoader:
             micro-batch for each rank of each replica at step 0, and then stays the same after a resume.
         seed: The seed for shuffling, dropout and augmentation. It must be equal in all ranks.
         shuffle: Whether each epoch has a new random order.
-        rank: This rank's data parallel index within its replica. Defaults to RANK.
-        ranks: The data parallel size of a replica. Defaults to WORLD_SIZE.
+        rank: This rank's data parallel index within its replica. Defaults to its rank.
+        ranks: The data parallel size of a replica. Defaults to its world size.
         **options: Passed to the DataLoader, such as `num_workers`, `pin_memory` and `collate_fn`.
 
     Attributes:
@@ -79,7 +79,7 @@ class GlobalBatchLoader:
         ranks: int | None = None,
         **options: Any,
     ) -> None:
-        info = RankInfo.from_environ()
+        info = RankInfo.from_environ().in_group()
         self._rank = info.rank if rank is None else rank
         self._ranks = info.ranks if ranks is None else ranks
         if not hasattr(optimizer, "sync"):
@@ -97,6 +97,7 @@ class GlobalBatchLoader:
         self._sync = optimizer.sync
         self._batch_size = batch_size
         self._wanted = global_batch_size
+        self._shown_size: int | None = None  # what the script has last read
         self._seed = seed
         self._replicas = info.replicas
         self._member = info.replica, self._replicas
@@ -115,13 +116,26 @@ class GlobalBatchLoader:
     @property
     def global_batch_size(self) -> int:
         """Examples per training step."""
+        self._shown_size = self._size()
+        return self._shown_size
+
+    def _check_shown_size(self) -> None:
+        """`optimizer.steps` resumes only after the script has computed its total, possibly from the default size."""
+        if self._sync.loop_total is not None and self._shown_size not in (None, self._size()):
+            raise UsageError(
+                f"the script has read a global_batch_size of {self._shown_size} before the resume, but the training "
+                f"continues with {self._size()}",
+                f"pass global_batch_size={self._size()} to the GlobalBatchLoader",
+            )
+
+    def _size(self) -> int:
         if self._wanted is not None:
             return self._wanted
         return int(self._sync.data().get(KEY, {}).get("size", self._batch_size * self._ranks * self._replicas))
 
     def _count(self) -> int:
         """Returns the number of micro-batches that the replicas divide in each step."""
-        size = self.global_batch_size
+        size = self._size()
         unit = self._batch_size * self._ranks
         if not isinstance(size, int) or size < 1 or size % unit:
             raise UsageError(
@@ -133,7 +147,7 @@ class GlobalBatchLoader:
     def _start(self) -> int:
         """Returns the number of examples before the current step."""
         stored = self._sync.data().get(KEY)
-        return int(stored["position"]) if stored else self._sync.current_step() * self.global_batch_size
+        return int(stored["position"]) if stored else self._sync.current_step() * self._size()
 
     def _offset(self, number: int) -> int:
         return (number * self._ranks + self._rank) * self._batch_size
@@ -144,7 +158,7 @@ class GlobalBatchLoader:
     def _forecast(self, numbers: Sequence[int]) -> Iterator[int]:
         """Yields the positions that this rank will load if the quorum stays the same, starting with `numbers`."""
         start = self._start()
-        size = self.global_batch_size
+        size = self._size()
         usual = self._usual_share()
         yield from (start + self._offset(number) for number in numbers)
         for later in itertools.count(start + size, size) if usual else ():
@@ -156,6 +170,7 @@ class GlobalBatchLoader:
             sync.finish()
         sync.announce(global_batch=True)
         sync.current_step()  # applies a peer's small state before the first pass
+        self._check_shown_size()
         self._buffers = sync.state.buffers = StepBuffers(sync.state.model)
         self._drop()
         self._nonfinite = False
@@ -223,7 +238,7 @@ class GlobalBatchLoader:
                 self._nonfinite = True
                 culprit = culprit or sync.nonfinite is NonFiniteSource.IN_RANK
                 self._drop()
-        size = self.global_batch_size
+        size = self._size()
         sync.state.data = sync.state.data | {KEY: {"position": start + size, "size": size}}
         if skipped:
             self._report_skipped()

@@ -51,6 +51,8 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         self._optimizer = optimizer
         self._seed = seed
         info = RankInfo.from_environ(environ)
+        if "RANK" not in environ:
+            info = info.in_group()
         self._global_rank = info.replica * info.ranks + info.rank
         self._global_ranks = info.replicas * info.ranks
         self._steps = self._examples // (batch_size * self._global_ranks)

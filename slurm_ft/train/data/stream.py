@@ -35,13 +35,16 @@ class StreamLoader:
 
     def __init__(self, loader: Any, optimizer: ReplicatedOptimizer) -> None:
         if not hasattr(loader, "load_state_dict"):
-            raise UsageError("StreamLoader needs a loader with a state: use torchdata's StatefulDataLoader")
+            raise UsageError(
+                "StreamLoader needs a loader with a state: use torchdata's StatefulDataLoader, or for a generator see "
+                "`slurm-ft docs replicas streaming-data`"
+            )
         if not hasattr(optimizer, "sync") or optimizer.sync.stream is not None:
             raise UsageError("StreamLoader needs a ReplicatedOptimizer of its own: mix several streams in the dataset")
         self._loader = loader
         self._sync = optimizer.sync
         self._sync.stream = self
-        info = RankInfo.from_environ()
+        info = RankInfo.from_environ().in_group()
         self._rank = str(info.rank)
         self._key = f"stream {info.replica}.{self._rank}"
         self._layout = f"{info.replicas} x {info.ranks}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -242,6 +243,13 @@ def reshard(model: Any) -> None:
     for module in model.modules():
         if hasattr(module, "_get_fsdp_state"):
             module.reshard()
+
+
+def has_open_data_loader() -> bool:
+    """Returns whether an iterator over a DataLoader exists. It looks at all objects, so call it only once."""
+    from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+    return any(issubclass(type(value), _BaseDataLoaderIter) for value in gc.get_objects())
 
 
 def map_tensors(function: Callable[[Any], Any], tree: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -57,6 +57,16 @@ class RankInfo:
             run=Path(run) if run else None,
         )
 
+    def in_group(self, group: ProcessGroup | None = None) -> RankInfo:
+        """Takes `rank` and `ranks` from a process group, if torch.distributed is initialized.
+
+        A script that spawns its ranks itself may not set torchrun's variables.
+        """
+        distributed = sys.modules.get("torch.distributed")
+        if distributed is None or not distributed.is_available() or not distributed.is_initialized():
+            return self
+        return replace(self, rank=distributed.get_rank(group), ranks=distributed.get_world_size(group))
+
     @property
     def is_restart(self) -> bool:
         return self.attempt > 1
@@ -73,9 +83,8 @@ def global_rank(group: ProcessGroup | None = None) -> int:
     Args:
         group: A process group within the replica, such as the data parallel one. Defaults to all its ranks.
     """
-    info = RankInfo.from_environ()
-    rank, ranks = _position_in_replica(group, info)
-    return info.replica * ranks + rank
+    info = RankInfo.from_environ().in_group(group)
+    return info.replica * info.ranks + info.rank
 
 
 def global_world_size(group: ProcessGroup | None = None) -> int:
@@ -84,14 +93,5 @@ def global_world_size(group: ProcessGroup | None = None) -> int:
     Args:
         group: As for `global_rank`.
     """
-    info = RankInfo.from_environ()
-    _, ranks = _position_in_replica(group, info)
-    return info.replicas * ranks
-
-
-def _position_in_replica(group: ProcessGroup | None, info: RankInfo) -> tuple[int, int]:
-    """Prefers the process group, because a script that spawns its ranks itself may not set torchrun's variables."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_available() and distributed.is_initialized():
-        return distributed.get_rank(group), distributed.get_world_size(group)
-    return info.rank, info.ranks
+    info = RankInfo.from_environ().in_group(group)
+    return info.replicas * info.ranks

@@ -35,6 +35,8 @@ class DataParallelRanks:
             if name not in wrapper.parameters_to_ignore and not isinstance(parameter, DTensor)
         }
         self.own_extremes: dict[tuple[int, int], torch.Tensor] = {}
+        for wrapper in self._wrappers:
+            wrapper.register_forward_pre_hook(_note_skipped_sync)
 
     def __contains__(self, parameter: torch.Tensor) -> bool:
         return parameter in self._owners
@@ -89,12 +91,13 @@ class DataParallelRanks:
                 unflatten_into(flat, parts)
 
     def average_skipped(self) -> None:
-        """Averages the gradients of each wrapper whose last forward pass was under `no_sync`. This is a collective.
+        """Averages the gradients of each wrapper whose last training pass was under `no_sync`. This is a collective.
 
         A part that DDP has averaged before is equal in all ranks, and so stays as it is.
         """
         for wrapper in self._wrappers:
-            if wrapper.require_forward_param_sync:  # DDP clears it in such a pass, and in one without gradients
+            # A direct call of `forward` runs no hook. DDP's own flag is also cleared by a pass without gradients.
+            if not getattr(wrapper, "slurm_ft_skips_sync", not wrapper.require_forward_param_sync):
                 continue
             parameters = [each for each, owner in self._owners.items() if owner is wrapper and each.requires_grad]
             if any(parameter.grad is not None for parameter in parameters):
@@ -135,6 +138,12 @@ class DataParallelRanks:
         for number, wrapper in enumerate(self._wrappers):
             with contextlib.suppress(RuntimeError):  # the script has a hook of its own, so nothing overlaps
                 wrapper.register_comm_hook((number, wrapper.process_group), average)
+
+
+def _note_skipped_sync(wrapper: DistributedDataParallel, inputs: Any) -> None:
+    """It keeps its state in the wrapper, so that the model can still be compiled, copied and pickled."""
+    if torch.is_grad_enabled():
+        wrapper.slurm_ft_skips_sync = not wrapper.require_backward_grad_sync
 
 
 def _average(parameters: Sequence[torch.Tensor], group: dist.ProcessGroup) -> None:

@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import fsdp_meshes, has_shards
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.on_save import on_save_by_default
@@ -66,13 +67,11 @@ class Loop:
 
     def resume(self) -> None:
         """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
-        saver = local_saver()
-        script_resumes = saver is not None and saver.used_by_script and last_save.offered_step is not None
-        if script_resumes:
-            return
-        found = last_save.last_save()
-        last = collectives.replica().broadcast(lambda: found)  # a peer may complete another one meanwhile
         loaded_step = self._optimizer.sync.manager.current_step()
+        has_chosen = loaded_step > 0 and last_save.offered_step is not None
+        found = last_save.last_save()
+        # Rank 0 decides, because a peer may complete another checkpoint meanwhile.
+        last = collectives.replica().broadcast(lambda: None if has_chosen else found)
         if last is None or last.step <= loaded_step:
             return
         if "://" in last.path or Path(last.path, ".metadata").is_file():
@@ -86,11 +85,17 @@ class Loop:
     def iterate(self) -> Iterator[int]:
         optimizer = self._optimizer
         sync = optimizer.sync
-        on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
         saver = local_saver()
+        if not collectives.replica().any(saver is not None and saver.used_by_script):  # it may save in rank 0 alone
+            on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
+        if sync.state.ended_total != self._total:  # the user has extended the training
+            sync.state.ended_total = None
         idle_iterations = 0
         bad_batches = 0  # at the current step
         while (step := sync.current_step()) < self._total:
+            if sync.state.ended_total == self._total:  # it has loaded the final model of a loop with a `break`
+                warn("ended_early", f"the training has already ended at step {step}; to train on, change its total")
+                break
             if self._seed is not None:
                 # A failed step gets the same batch again, unless that was the cause.
                 key = step, self._rank, bad_batches + idle_iterations
@@ -121,7 +126,7 @@ class Loop:
 
 def _data_parallel_rank(model: torch.nn.Module) -> int:
     """Returns a number that is equal in exactly those ranks of all replicas that must train the same batches."""
-    info = RankInfo.from_environ()
+    info = RankInfo.from_environ().in_group()
     groups = [mesh.mesh.flatten().tolist() for mesh in fsdp_meshes(model)]
     for module in model.modules():
         is_ddp = isinstance(module, DistributedDataParallel)

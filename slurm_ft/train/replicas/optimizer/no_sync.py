@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
@@ -16,8 +16,6 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import UnreducedFsdpGradients, fsdp1_reduces_gradients
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
-
-REMEDY = "remove it from the loop, since GlobalBatchLoader decides which micro-batch is the last"
 
 
 class SkippedSyncs:
@@ -45,7 +43,9 @@ class SkippedSyncs:
         """Encloses the script's passes over a micro-batch of a GlobalBatchLoader."""
         with contextlib.ExitStack() as stack:
             for wrapper in self._fsdp1:
-                stack.enter_context(wrapper.register_forward_pre_hook(_refuse_no_sync))
+                wrapper.no_sync = _refuse_no_sync
+                stack.callback(delattr, wrapper, "no_sync")
+                stack.enter_context(wrapper.register_forward_pre_hook(_check_sync))  # for a method bound earlier
             if not is_last:
                 stack.enter_context(self._ddp.no_sync())
             yield
@@ -53,7 +53,14 @@ class SkippedSyncs:
             self.complete()
 
 
-def _refuse_no_sync(wrapper: FullyShardedDataParallel, inputs: Any) -> None:
+def _refuse_no_sync() -> NoReturn:
     """FSDP1 cannot reduce its gradients after the backward pass."""
+    raise UsageError(
+        "FullyShardedDataParallel's no_sync() would drop gradients",
+        "remove it from the loop, since GlobalBatchLoader decides which micro-batch is the last",
+    )
+
+
+def _check_sync(wrapper: FullyShardedDataParallel, inputs: Any) -> None:
     if not fsdp1_reduces_gradients(wrapper):
-        raise UsageError("FullyShardedDataParallel's no_sync() would drop gradients", REMEDY)
+        _refuse_no_sync()

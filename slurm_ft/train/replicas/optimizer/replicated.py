@@ -110,7 +110,6 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync: Step = kind(chosen, state, MissedEnd(chosen, self._checkpoints.load))
         self.sync.script_restores_data = restores_data
         self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
-        self._has_loop = False
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
@@ -128,6 +127,14 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     @extra.setter
     def extra(self, extra: dict[str, Stateful]) -> None:
         self.sync.state.extra = extra
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Adds a group to the wrapped optimizer, unless a heal or a resume has already restored it."""
+        parameters = param_group["params"]
+        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        added = {entry[1] if isinstance(entry, tuple) else entry for entry in parameters}  # they may have names
+        if not added or all(set(group["params"]) != added for group in self.param_groups):
+            self.optim.add_param_group(param_group | {"params": parameters})
 
     def current_step(self) -> int:
         """Returns the number of committed training steps. Base the loop counter and the data position on it."""
@@ -147,7 +154,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
         Between two iterations, the loop reports the step and writes the checkpoints that are due: every 30 minutes and
         at a stop, of which it keeps two. A script's own `on_save` replaces that. After the last step, it writes the
-        final model. After a `break`, call `save(final=True)` yourself.
+        final model. After a `break`, call `save(final=True)` yourself. A run that resumes from its final model trains
+        on only if `total` has changed.
 
         Args:
             total: The step at which the training ends.
@@ -160,15 +168,15 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         Raises:
             UsageError: The script has a second loop, or has not loaded a checkpoint that is in its own format.
         """
-        if self._has_loop:
+        if self.sync.loop_total is not None:
             raise UsageError(
                 "optimizer.steps() was called twice, but it covers the whole training",
-                "use one loop over all steps, and derive the epoch or the stage from the step",
+                "use one loop over all steps; see `slurm-ft docs replicas epochs-with-a-scheduler`",
             )
         loop = Loop(self, total, seed, rank)
-        self._has_loop = True
+        self.sync.loop_total = int(total)
         self._folder = self._folder if folder is None else absolute(os.fspath(folder))
-        self.sync.script_restores_data |= seed is not None
+        self.sync.is_seeded = seed is not None
         loop.resume()
         return loop.iterate()
 
@@ -326,7 +334,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             return folder
         report_phase("checkpoint")
         try:
-            self._checkpoints.write(folder, blocking, written)
+            with self.sync.state.marked_as_end(self.sync.loop_total if final else None):
+                self._checkpoints.write(folder, blocking, written)
         except BaseException as failure:
             written.set_exception(failure)
             can_hand_over = bool(id) and isinstance(failure, CheckpointException)  # all ranks get that
@@ -422,7 +431,7 @@ def _check_only_instance(manager: Manager | None) -> None:
 
 def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
     """Raises UsageError if this replica has several ranks and the model uses neither DDP nor FSDP."""
-    ranks = RankInfo.from_environ(environ).ranks
+    ranks = RankInfo.from_environ(environ).in_group().ranks
     wrapped = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
     if ranks > 1 and not wrapped and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
         raise UsageError(
@@ -437,7 +446,7 @@ def _default_manager(device: str) -> Manager | LoneManager:
         manager.receive_in_place()
         return manager
     require_only_replica()
-    if RankInfo.from_environ().rank == 0:
+    if RankInfo.from_environ().in_group().rank == 0:
         print("slurm-ft: there is no Lighthouse, so this is ordinary training without replicas", file=sys.stderr)
     return LoneManager()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import weakref
 import zlib
@@ -41,6 +42,7 @@ class ReplicatedState(TrainingState):
         data: The loaders' positions at the last commit, as JSON values that are replaced and never modified.
         samplers: The StepSamplers, whose positions also advance in steps that do not commit.
         buffers: Set while a GlobalBatchLoader computes a step.
+        ended_total: In a final model, the total of the `optimizer.steps` that has ended with it, maybe by a `break`.
         was_loaded: Whether it has come from a checkpoint.
     """
 
@@ -57,6 +59,7 @@ class ReplicatedState(TrainingState):
         self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.buffers: StepBuffers | None = None
+        self.ended_total: int | None = None
         self.was_loaded = False
         self._received: State = {}  # the `positions` of the peer that has healed this rank
         self._small: dict[str, bool] = {}
@@ -139,10 +142,21 @@ class ReplicatedState(TrainingState):
 
     def loop_state(self) -> State:
         """Returns the JSON values that a checkpoint needs besides the script's own objects."""
-        return {"data": self.data, "scaler": self.loss_scale.state_dict()}
+        return {"data": self.data, "scaler": self.loss_scale.state_dict(), "ended_total": self.ended_total}
+
+    @contextlib.contextmanager
+    def marked_as_end(self, total: int | None) -> Iterator[None]:
+        """Sets `ended_total` for the enclosed write alone, because the script's loop may still go on."""
+        before = self.ended_total
+        self.ended_total = total
+        try:
+            yield
+        finally:
+            self.ended_total = before
 
     def load_loop_state(self, state: State) -> None:
         self.data = state.get("data", {})
+        self.ended_total = state.get("ended_total")
         self._rollback = None
         self.loss_scale.load_state_dict(state.get("scaler", {}))
         for sampler in self.samplers:

@@ -56,6 +56,8 @@ class Step(abc.ABC):
         global_batch: Whether a GlobalBatchLoader runs the step.
         unscaled: Whether the script has called a GradScaler's `unscale_` in this step.
         stream: The StreamLoader, if there is one.
+        loop_total: The argument of `optimizer.steps`, once the script has called that.
+        is_seeded: Whether that loop seeds the global generators by the step.
         script_restores_data: Whether the script's data continues after a restart without one of our loaders.
     """
 
@@ -76,6 +78,8 @@ class Step(abc.ABC):
         self.global_batch = False
         self.unscaled = False
         self.stream: Any = None
+        self.loop_total: int | None = None
+        self.is_seeded = False
         self.script_restores_data = False
 
     @property

@@ -8,8 +8,9 @@ A layout is stored, so it consists only of built-in types and the optimizer's ow
 
     class     the name of the optimizer's class
     groups    the names of each group's parameters
+    trainable the names of the parameters that require a gradient
     state     the `state_dict()`
-    tensors   by key: dtype, shape, is_cpu, and for a parameter's state its `owner` and its `sharding`
+    tensors   by key: dtype, shape, is_cpu, and for a parameter's state its `owner`, `sharding` and `has_owners_dtype`
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class StoredOptimizers:
             self._stored["param_groups"].append(group | {"params": names})
 
         layout: State = {"class": type(optimizer).__name__, "groups": groups, "tensors": {}}
+        layout["trainable"] = [name for names in groups for name in names if self._parameters[name].requires_grad]
         by_number = {
             number: self._describe_entries(entries, owners.get(number), layout)
             for number, entries in state["state"].items()
@@ -96,12 +98,14 @@ class StoredOptimizers:
     def _refer(self, key: str, tensor: torch.Tensor, owner: str | None, layout: State) -> str:
         self._tensors[key] = tensor
         self.is_supported &= is_plain(local(tensor))
+        parameter = self._parameters.get(owner or "")
         layout["tensors"][key] = {
             "dtype": str(tensor.dtype).removeprefix("torch."),
             "shape": tuple(tensor.shape),
             "is_cpu": tensor.is_cpu,
             "owner": owner,
-            "sharding": self._sharding(tensor, self._parameters.get(owner or "")),
+            "sharding": self._sharding(tensor, parameter),
+            "has_owners_dtype": parameter is not None and tensor.ndim > 0 and tensor.dtype == parameter.dtype,
         }
         return REFERENCE + key
 
@@ -138,19 +142,27 @@ class StoredOptimizers:
             return tensors[text.removeprefix(REFERENCE)] if text.startswith(REFERENCE) else text
 
         for optimizer, layout in zip(self._optimizers, layouts, strict=True):
-            for names in layout["groups"][len(optimizer.param_groups) :]:
-                optimizer.add_param_group({"params": [self._parameters[name] for name in names]})
+            self._add_groups(optimizer, layout)
             state = map_leaves(str, resolve, layout["state"])
             # A newer version of the optimizer may have more options.
             groups = zip(optimizer.param_groups, state["param_groups"], strict=True)
             load_optimizer_state(optimizer, state | {"param_groups": [own | saved for own, saved in groups]})
 
+    def _add_groups(self, optimizer: torch.optim.Optimizer, layout: State) -> None:
+        """Restores the groups that the script had added during the training, typically as it unfroze their layers."""
+        trainable = set(layout["trainable"])
+        for names in layout["groups"][len(optimizer.param_groups) :]:
+            parameters = [self._parameters[name].requires_grad_(name in trainable) for name in names]
+            optimizer.add_param_group({"params": parameters})
+
     def _destination(self, key: str, description: State, device: torch.device) -> torch.Tensor:
         """Returns the tensor to read into. It reuses a parameter's live state, since two copies may not fit."""
-        dtype = dtype_of(description["dtype"])
         shape = description["shape"]
         sharding = description["sharding"]
         owner = self._parameters.get(description["owner"])
+        dtype = dtype_of(description["dtype"])
+        if owner is not None and description["has_owners_dtype"]:  # the model may have another one now
+            dtype = owner.dtype
         if sharding == LIKE_OWNER and owner is not None:
             live = self._tensors.get(key) if key.startswith("optimizer.state.") else None
             if live is not None and live.dtype == dtype and _distribution(live) == _distribution(owner):

@@ -28,6 +28,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.torch_internals import has_open_data_loader
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import collectives, launch_order
 from slurm_ft.train.replicas.manager import Manager
@@ -49,9 +50,9 @@ CPU_QUORUM_PATIENCE = 0.02
 """Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
 accelerator works off its queue meanwhile, but a CPU idles."""
 NO_DATA_POSITION = (
-    "the training has resumed without a data position, so it may repeat its first batches: use GlobalBatchLoader, "
-    "StreamLoader or optimizer.steps(total, seed=...), or pass restores_data=True to ReplicatedOptimizer if the script "
-    "derives its data from the step"
+    "the training has resumed without a data position, so it may repeat its first batches: use GlobalBatchLoader or "
+    "StreamLoader, or optimizer.steps(total, seed=...) for randomly drawn batches. If the script derives its data from "
+    "the step, pass restores_data=True to ReplicatedOptimizer"
 )
 OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
@@ -434,7 +435,9 @@ class SyncStep(Step):
         # A replica that is only late for its first step has not read any data before.
         has_resumed = bool(self._step) and (self.state.was_loaded or info.is_restart)
         has_position = self.global_batch or self.script_restores_data or self.state.has_data_position()
-        if has_resumed and not has_position and info.rank == 0:
+        if not has_resumed or has_position or info.rank > 0:
+            return
+        if not self.is_seeded or has_open_data_loader():  # a sampler has a generator of its own
             warn("data_position", NO_DATA_POSITION)
 
     def _after_failed_vote(self) -> None:

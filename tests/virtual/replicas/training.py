@@ -22,6 +22,7 @@ from slurm_ft.train import hooks
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.drafts import Draft
 from slurm_ft.train.recovery.last_save import last_save
+from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.recovery.write_progress import watched
 from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.train.runtime import progress
@@ -247,7 +248,8 @@ class Training:
         pause("resumes")
         while loop.current_step() < script.steps:
             pause(f"begins step {loop.current_step() + 1}")
-            committed = loop.train()
+            with local_saver().postponing():  # titan reports a step as it heals, but has no `on_save`
+                committed = loop.train()
             if committed:
                 loop.witness.check_weights(loop.weights())
             if committed or script.reports_failed_steps:

@@ -66,6 +66,13 @@ def test_a_blocked_writer_is_restarted_before_its_peers_give_up():
     assert training.code == 0
 
 
+def test_a_peer_repeats_the_checkpoint_of_a_writer_that_has_hung():
+    training = play(1, Plan(Script(replicas=3, min_replicas=3, steps=19, save_every=10), [mount("hung")]))
+    assert started(training.cluster)[:2] == [0, 1]
+    assert training.code == 0
+    assert completed(training.cluster) == [1, 1]
+
+
 def test_slow_storage_gets_one_writer():
     cluster = run(STOP, write_seconds=50.0, save_within=60.0, min_replicas=3)
     assert_saved_within(cluster, 60)

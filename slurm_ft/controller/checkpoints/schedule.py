@@ -1,7 +1,7 @@
 """Requests periodic checkpoints.
 
 A periodic request is not recorded and has no deadline: it is repeated while a checkpoint is overdue and no write is in
-progress.
+progress. Once a torchft replica has been restarted because its write hung, requests name another one as the writer.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any
 
 from slurm_ft.core.checkpoints import SHARED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.request_ids import BY_REPLICA
 from slurm_ft.core.save_interval import SaveInterval, parse_interval
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
@@ -43,9 +44,15 @@ class Schedule:
         self._failures: dict[int, int] = {}  # since the last complete checkpoint
         self._unfinished: set[int] = set()  # the last write has not completed, so another one is due
         self._warned = False
+        self._open_writes: dict[int, int] = {}  # the attempt of each replica whose write has not ended
+        self._hung_writers: set[int] = set()
 
     def observe(self, event: Event) -> None:
         owner = owner_of(event)
+        if event.replica is not None and event.kind is Kind.CHECKPOINT_STARTED:
+            self._open_writes[event.replica] = event.data.get("attempt", 0)
+        elif event.replica is not None and event.kind is Kind.CHECKPOINT_ENDED:
+            self._open_writes.pop(event.replica, None)
         if event.data.get("complete"):
             self._failures.pop(owner, None)
             self._unfinished.discard(owner)
@@ -62,6 +69,7 @@ class Schedule:
         training_is_over = state.uses_torchft and state.first_done is not None
         if not any(interval) or state.stop or training_is_over:
             return
+        self._find_hung_writers(state)
         running = state.running
         if not defaults:
             self._without_saver(state, interval, now)
@@ -71,7 +79,21 @@ class Schedule:
         owners = {SHARED: list(running)} if shared else {replica: [replica] for replica in running}
         for owner, replicas in owners.items():
             if owner not in writing and self._is_due(owner, state, interval, now):
-                self._request(owner, [state.replicas[number] for number in replicas], now)
+                self._request(owner, [state.replicas[number] for number in replicas], now, self._writer_suffix(state))
+
+    def _find_hung_writers(self, state: RunState) -> None:
+        for number, attempt in self._open_writes.items():
+            failure = state.replicas[number].failure
+            if failure is not None and failure.hung and failure.attempt == attempt:
+                self._hung_writers.add(number)
+
+    def _writer_suffix(self, state: RunState) -> str:
+        """Returns the end of a request's ID. A restarted rank has forgotten that its node's storage hangs."""
+        if not state.uses_torchft or not self._hung_writers:
+            return ""
+        able = [each.id for each in state.replicas if each.is_donor and each.id not in self._hung_writers]
+        writer = min(able, key=state.writes.failed.__contains__, default=None)
+        return "" if writer is None else f"{BY_REPLICA}{writer}"
 
     def _is_due(self, owner: int, state: RunState, interval: SaveInterval, now: float) -> bool:
         newest = self._index.newest(owner)
@@ -99,9 +121,11 @@ class Schedule:
                 "(for other programs, combine --save-signal with a duration)"
             )
 
-    def _request(self, owner: int, replicas: Sequence[Replica], now: float, signal: bool = False) -> None:
+    def _request(
+        self, owner: int, replicas: Sequence[Replica], now: float, suffix: str = "", signal: bool = False
+    ) -> None:
         self._tried[owner] = now
         signal = signal or self._spec.replica.preset.is_set  # then only rank 0 accepts requests
-        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
+        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6) + suffix, "signal": signal}
         for replica in replicas:
             self._send(replica, message)

@@ -21,7 +21,7 @@ def test_example_runs_as_a_script(tmp_path: Path) -> None:
     assert output_of(examples("Calls and actors")[0], tmp_path) == ["(3, 8)", "(0, 16) (1, 16) (2, 16) (3, 16)"]
 
 
-REPORT = "            report(step="
+REPORT = "            report(loss="
 KILL = """\
             process = [os.environ[name] for name in ("REPLICA_GROUP_ID", "RANK", "SLURM_FT_ATTEMPT")]
             if process == ["1", "1", "1"] and optimizer.current_step() == 10:

@@ -1,5 +1,6 @@
 """Replicas have one history and one final model. tests/virtual/replicas/judge.py checks every run."""
 
+import contextlib
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -261,7 +262,7 @@ def test_a_replica_that_was_left_behind_does_not_overwrite_a_later_checkpoint(tm
         current_step=lambda: 30,
         writers_ahead=list,
         active_preview=nothing,
-        state=SimpleNamespace(roll_back=nothing),
+        state=SimpleNamespace(roll_back=nothing, marked_as_end=contextlib.nullcontext),
         failed_writes=FailedWrites(),
         missed_end=MissedEnd(None, nothing),
     )

@@ -61,7 +61,7 @@ REVIEWED = {
     "train/recovery/step_state.py": (1, KEPT),
     "train/replicas/healing/transport/pickled.py": (1, SIGNED),
     "train/replicas/manager.py": (1, AUTHENTICATED),
-    "train/replicas/optimizer/checkpoints.py": (4, SIGNED),
+    "train/replicas/optimizer/checkpoints.py": (3, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/communication/collectives.py": (3, SIGNED),

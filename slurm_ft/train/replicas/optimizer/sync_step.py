@@ -100,7 +100,7 @@ class SyncStep(Step):
         super().__init__(manager, state, missed_end)
         self._view = ManagerView(manager)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
-        self._step: int | None = None  # what the script sees from the quorum request until `finish`
+        self._shown_step: int | None = None  # what the script sees from the quorum request until `finish`
         self._last_request = _Request()
         self._trust = Trust.VERIFIED
         self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
@@ -132,7 +132,7 @@ class SyncStep(Step):
         if preview := self.active_preview():
             preview.show()
             return preview.step
-        return int(self.manager.current_step()) if self._step is None else self._step
+        return int(self.manager.current_step()) if self._shown_step is None else self._shown_step
 
     def announce(self, global_batch: bool) -> None:
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
@@ -201,7 +201,7 @@ class SyncStep(Step):
         if self.phase is StepPhase.REQUESTED:
             return
         self.state.loaders.verify()  # before this replica can become a donor, or add to an average
-        self._step = self.current_step()
+        self._shown_step = self.current_step()
         self.phase = StepPhase.REQUESTED
         self._last_request = _Request()
         # From the request on, a peer may heal from this rank. It must get the true state of the last commit.
@@ -258,8 +258,8 @@ class SyncStep(Step):
         self.state.reserve(())
         keeps_order = not launch_order.matters(self.manager) or self.ddp.span_replica(self.state.optimized())
         self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass() and keeps_order
-        healed, jumped = self.in_any_rank(self._last_request.is_healed, self._step != self.manager.current_step())
-        self._step = self.manager.current_step()
+        healed, jumped = self.in_any_rank(self._last_request.is_healed, self._shown_step != self.manager.current_step())
+        self._shown_step = self.manager.current_step()
         if healed:  # in all ranks, so that they request the next quorum in the same place
             self._overlap_from = 0
         if jumped and not self._last_request.is_healed:  # the previewed peers are gone
@@ -367,9 +367,10 @@ class SyncStep(Step):
         oldest = max(trusted, key=lambda row: row.age, default=own)
         if own in trusted and not math.isclose(own.learning_rate, oldest.learning_rate):
             raise UsageError(
-                f"the learning rate at step {self._step} is {own.learning_rate:g} here and {oldest.learning_rate:g} in "
-                'another replica: register the scheduler with `optimizer.extra["schedule"] = scheduler`, or compute '
-                "the rate from `optimizer.current_step()`. A scheduler's metric must be equal in all replicas"
+                f"the learning rate at step {self._shown_step} is {own.learning_rate:g} here and "
+                f"{oldest.learning_rate:g} in another replica: register the scheduler with "
+                '`optimizer.extra["schedule"] = scheduler`, or compute the rate from `optimizer.current_step()`. '
+                "A scheduler's metric must be equal in all replicas"
             )
 
     def _reject_unusable_gradients(self) -> None:
@@ -419,7 +420,7 @@ class SyncStep(Step):
         if committed:
             self._commits += 1
             self._check_data_position()
-            position = {"step": self._step, "data": self.state.data, "moments": self.state.moments()}
+            position = {"step": self._shown_step, "data": self.state.data, "moments": self.state.moments()}
             self._summary = position | self.state.small_state()
         else:
             self._after_failed_vote()
@@ -433,7 +434,7 @@ class SyncStep(Step):
         self._has_checked_data = True
         info = RankInfo.from_environ()
         # A replica that is only late for its first step has not read any data before.
-        has_resumed = bool(self._step) and (self.state.was_loaded or info.is_restart)
+        has_resumed = bool(self._shown_step) and (self.state.was_loaded or info.is_restart)
         has_position = self.global_batch or self.script_restores_data or self.state.has_data_position()
         if not has_resumed or has_position or info.rank > 0:
             return
@@ -463,8 +464,8 @@ class SyncStep(Step):
         is_culprit = began_here if located else seen_here
         self.nonfinite = NonFiniteSource.IN_RANK if is_culprit else NonFiniteSource.IN_REPLICA
         if is_culprit:
-            warn_nonfinite(self._step)
-        self._nonfinite_steps.extend(self._step)
+            warn_nonfinite(self._shown_step)
+        self._nonfinite_steps.extend(self._shown_step)
 
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
@@ -487,7 +488,7 @@ class SyncStep(Step):
         attachments = self.exchange(attachment)
         committed = self.vote()
         if self.nonfinite is NonFiniteSource.IN_RANK:
-            report_nonfinite(self._step)
+            report_nonfinite(self._shown_step)
         if self.stream:
             was_trained = committed and valid
             is_bad_batch = self.nonfinite >= NonFiniteSource.IN_REPLICA  # reading it again would fail again
@@ -507,5 +508,5 @@ class SyncStep(Step):
         if not self.applies:
             self.clear_gradients()
         super().finish()
-        self._step = None
+        self._shown_step = None
         self.expect_backward(last=not self.global_batch)

@@ -204,7 +204,7 @@ def _has_failed_by_fault(judge, attempt):
         return False
     has_waited = failure.data.get("age", 0.0) >= judge.cluster.spec.policy.outage_timeout - 0.1
     if not has_struck:  # a transfer over a silent link can outlast the short outage timeout of these runs
-        silent = {fault.host for fault in judge.faults if fault.kind == "link-silent" and fault.is_active}
+        silent = {host for host, gives_errors in judge.training.links.dead if not gives_errors}
         return has_waited and not silent.isdisjoint(attempt.hosts)
     at = failure.t - UNIX_TIME
     commits = judge.cluster.events(Kind.COMMIT, attempt.replica, attempt=attempt.number, committed=True)

@@ -130,7 +130,9 @@ class Judge:
 
     def check_progress(self):
         stalled = self._kernel.now - max(self.committed_at.values())
-        limit = MAX_STALL + self.training.script.longest_pause
+        script = self.training.script
+        # A checkpoint and the final model may both follow the last commit.
+        limit = max(MAX_STALL + script.longest_pause, 2 * script.write_seconds + HANG_MARGIN)
         if stalled >= limit and self._is_in_outage():
             limit += self.cluster.spec.policy.outage_timeout
         assert stalled < limit, "the run neither commits nor ends"

@@ -200,7 +200,7 @@ class ReportAggregator:
         elif kind in FORWARDED:
             self._forward(state, packet, origin)
         elif kind == "nonfinite":
-            self._on_nonfinite(state, packet.get("step"), origin)
+            self._on_nonfinite(state, packet.get("step"), packet.get("mismatch") is True, origin)
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":
@@ -229,11 +229,12 @@ class ReportAggregator:
         del fields["m"]  # another node cannot use this node's clock; `origin` has the age
         self.send(cast(Report, {"type": kind, **origin, **fields}))
 
-    def _on_nonfinite(self, state: _RankState, step: int | None, origin: RankOrigin) -> None:
+    def _on_nonfinite(self, state: _RankState, step: int | None, is_mismatch: bool, origin: RankOrigin) -> None:
         """Reports each try of a step once, for the first rank that has sent it."""
         reported = max(other.nonfinite_steps.count(step) for other in self._ranks.values())
         if state.nonfinite_steps.count(step) == reported:
-            self.send({"type": "nonfinite", **origin, "step": step})
+            kind = {"mismatch": True} if is_mismatch else {}
+            self.send(cast(Report, {"type": "nonfinite", **origin, "step": step, **kind}))
         state.nonfinite_steps.append(step)
 
     def _on_torchft_error(self, error: TorchftError) -> None:

@@ -11,7 +11,7 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import runs
-from slurm_ft.train.patches.versions import titan_conflict
+from slurm_ft.train.patches.versions import naming_newer_titan, titan_conflict
 from slurm_ft.util import garbage
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.own_python import user_path
@@ -48,8 +48,9 @@ def export_command(source: str, output: Path, dtype: str | None, runs_folder: st
     if conflict := titan_conflict():
         raise UsageError(*conflict)
     garbage.collect_at_exit()  # otherwise triton buries the result under a list of leaked objects
-    from slurm_ft.train.titan import export
+    with naming_newer_titan():
+        from slurm_ft.train.titan import export
 
-    checkpoint = export.newest_checkpoint(run) if run else folder
-    export.export(checkpoint, output, dtype)
+        checkpoint = export.newest_checkpoint(run) if run else folder
+        export.export(checkpoint, output, dtype)
     common.print_message(f"exported {checkpoint} to {output}")

@@ -1,7 +1,8 @@
 """Counts non-finite gradients by node, and decides when a node is to blame for them.
 
 The ranks keep such gradients out of the weights, so nothing is restarted unless a spare node can help. A rank that gets
-nothing but non-finite gradients raises an error, which the restart policy handles like any other.
+nothing but non-finite gradients raises an error, which the restart policy handles like any other. A gradient that
+torchtitan's replay does not confirm counts like a non-finite one.
 
 - A node is blamed for REPEATS such gradients within WINDOW, plus REPEATS for each that the median replica has. So bad
   data or a learning rate that is too high blames no node.
@@ -47,6 +48,7 @@ def observe(state: RunState, event: Event) -> RunState:
         rank=get_int(event.data, "rank") or 0,
         step=get_int(event.data, "step"),
         count=known.count + 1,
+        mismatches=known.mismatches + (event.data.get("mismatch") is True),
         times=(*known.times, event.t)[-MAX_TIMES:],
     )
     return replace(state, nonfinite={**state.nonfinite, host: entry})
@@ -67,7 +69,7 @@ def notes(state: RunState, now: float) -> tuple[str, ...]:
         if entry.times and now - entry.times[-1] < NOTE_SECONDS and entry.host in state.replicas[entry.replica].hosts
     ]
     if len(recent) > MAX_NOTES:
-        recent[MAX_NOTES:] = [f"{len(recent)} nodes in all had non-finite gradients; `slurm-ft report` lists them"]
+        recent[MAX_NOTES:] = [f"{len(recent)} nodes in all had such gradients; `slurm-ft report` lists them"]
     return tuple(recent)
 
 
@@ -92,7 +94,7 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
         peers_had_time_to_report = now - times[host][REPEATS - 1] >= REPORT_DELAY
         if peers_had_time_to_report and _can_replace(replica, state):
             rank = state.nonfinite[host].rank
-            what = f"rank {rank} repeatedly had non-finite gradients"
+            what = f"rank {rank} repeatedly had {state.nonfinite[host].kind} gradients"
             failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, nonfinite=True, what=what)
             yield Kind.RANK_FAILED, replica.id, failure
             return
@@ -101,7 +103,8 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
 def _reinstate(hosts: list[str], replica: Replica, state: RunState) -> Iterator[Finding]:
     for host in hosts:
         if host in state.lost:
-            text = f"non-finite gradients continue without {host}, which is a spare again; check the data and model"
+            kind = state.nonfinite[host].kind
+            text = f"{kind} gradients continue without {host}, which is a spare again; check the data and model"
             yield Kind.NOTE, replica.id, {"text": text}
             yield Kind.HOST_RETURNED, None, {"host": host}
 

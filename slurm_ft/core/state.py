@@ -385,7 +385,8 @@ class Straggler:
 @dataclass(frozen=True)
 class NonFinite:
     """The non-finite gradients of one node. `replica`, `rank` and `step` are those of the latest. `times` says when the
-    recent ones were reported, and `blamed` when the node was last given up for them."""
+    recent ones were reported, and `blamed` when the node was last given up for them. `mismatches` of the `count`
+    were gradients that a replay did not confirm."""
 
     host: str
     replica: int
@@ -394,10 +395,18 @@ class NonFinite:
     count: int = 0
     times: tuple[float, ...] = ()
     blamed: float | None = None
+    mismatches: int = 0
+
+    @property
+    def kind(self) -> str:
+        """What was wrong with the gradients."""
+        if not self.mismatches:
+            return "non-finite"
+        return "non-reproducible" if self.mismatches == self.count else "non-finite or non-reproducible"
 
     @property
     def description(self) -> str:
-        what = "a non-finite gradient" if self.count == 1 else f"{self.count} non-finite gradients, the last"
+        what = f"a {self.kind} gradient" if self.count == 1 else f"{self.count} {self.kind} gradients, the last"
         return f"replica {self.replica} on {self.host} had {what} at step {self.step}"
 
 

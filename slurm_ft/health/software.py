@@ -20,7 +20,7 @@ from pathlib import Path
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import BOOTSTRAP, is_python
-from slurm_ft.train.patches.versions import AT_RISK, find_version, titan_conflict, untested_warning
+from slurm_ft.train.patches.versions import AT_RISK, find_version, newer_titan, titan_conflict, untested_warning
 
 PROBE_TIMEOUT = 300.0
 """Seconds. The first import of torch from a shared file system can take minutes."""
@@ -49,7 +49,8 @@ def run_warnings(spec: RunSpec) -> list[str]:
     if spec.replica.image or spec.replica.environment.keys() & {"PATH", "PYTHONPATH"}:
         return []
     if program == "titan":
-        return [untested_warning(package, find_version(package)) for package in AT_RISK]
+        is_named_by_check = {"torchtitan"} if newer_titan() else set()  # submit/titan_check.py
+        return [untested_warning(each, find_version(each)) for each in AT_RISK if each not in is_named_by_check]
     if is_python(program) and Path(shutil.which(program) or "").parent == Path(sys.executable).parent:
         return version_warnings(("torch", "torchft") if spec.replicas > 1 else ("torch",))
     return []

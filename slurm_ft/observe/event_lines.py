@@ -308,7 +308,8 @@ class EventFormatter:
             return error and f"rank {data.get('rank', '?')}: torchft reports {error}"
         if kind is Kind.NONFINITE:
             node = f"replica {event.replica} on {data.get('host', '?')}"
-            return f"{node} has a non-finite gradient at step {data.get('step', '?')}; it is not applied"
+            what = "non-reproducible" if data.get("mismatch") else "non-finite"
+            return f"{node} has a {what} gradient at step {data.get('step', '?')}; it is not applied"
         if kind is Kind.QUORUM:
             return self._quorum_change(data)
         if kind is Kind.PROGRESS:

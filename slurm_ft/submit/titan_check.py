@@ -17,7 +17,7 @@ from slurm_ft.submit.program_checks import missing_titan
 from slurm_ft.submit.scripts import prologue
 from slurm_ft.submit.scripts.shell import commands
 from slurm_ft.train import titan
-from slurm_ft.train.patches.versions import titan_conflict
+from slurm_ft.train.patches.versions import find_version, newer_titan, titan_conflict, untested_warning
 from slurm_ft.train.titan.options import MissingData, UnavailableHere
 
 TIMEOUT = 120.0
@@ -33,21 +33,25 @@ def check_titan_versions(
     replica: ReplicaSpec, sbatch_options: Mapping[str, str], setup: Sequence[str] = (), is_dry_run: bool = False
 ) -> None:
     """Raises UsageError if `titan` cannot run on this Python's packages, and nothing in the job can select others."""
-    has_own_packages = replica.image or any(map(prologue.SEARCH_PATHS.match, replica.environment))
-    if replica.command[:1] != ("titan",) or has_own_packages:
+    if replica.command[:1] != ("titan",):
         return
     is_missing = not is_dry_run and importlib.util.find_spec("torchtitan") is None
     conflict = missing_titan() if is_missing else titan_conflict()
-    text = "\n".join(setup)
-    if conflict and prologue.keeps_packages(sbatch_options, commands(text), text):
+    if conflict and _uses_these_packages(replica, sbatch_options, "\n".join(setup)):
         raise UsageError(*conflict)
+
+
+def _uses_these_packages(replica: ReplicaSpec, sbatch_options: Mapping[str, str], shell: str) -> bool:
+    has_own_packages = replica.image or any(map(prologue.SEARCH_PATHS.match, replica.environment))
+    return not has_own_packages and prologue.keeps_packages(sbatch_options, commands(shell), shell)
 
 
 def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
     """Raises UsageError if `titan` would refuse its options or its config on these replicas.
 
     A config that cannot be built here only causes a warning: it may need the job's environment or a GPU. So does
-    missing data, if the job's `shell` commands may provide it.
+    missing data, if the job's `shell` commands may provide it. A torchtitan that is newer than the supported ones gets
+    a warning, and is refused only if the check fails because of it.
     """
     if replica.command[:1] != ("titan",):
         return
@@ -63,7 +67,9 @@ def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
         return
     if conflict := titan_conflict():  # the job may load another torch; see check_titan_versions
         print(f"warning: {'; '.join(conflict)}", file=sys.stderr)
-    if conflict or not needs_check:
+    if newer := newer_titan():
+        print(f"warning: {untested_warning('torchtitan', find_version('torchtitan'))}", file=sys.stderr)
+    if conflict or not (needs_check or newer):
         return
     rank = {
         "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",
@@ -79,11 +85,14 @@ def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
         print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
         return
     for warning in re.findall(r"^slurm-ft: (warning: .*)", result.stderr, re.MULTILINE):
-        print(warning, file=sys.stderr)
+        if not newer or newer not in warning:
+            print(warning, file=sys.stderr)
     _, has_error, error = f"\n{result.stderr}".rpartition("\nerror: ")
     message, _, hint = error.strip().partition("\nhint: ")
     if result.returncode == EXIT_USAGE:
         raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
+    if newer and message.startswith(newer) and _uses_these_packages(replica, {}, shell):
+        raise UsageError(message, hint)
     if result.returncode:
         _warn_unchecked(message.rpartition("\n")[2] or f"exit code {result.returncode}", hint)
 

@@ -144,10 +144,14 @@ class Unfinished(_RankReport, rank_packets.Unfinished):
 
 
 class NonFiniteGradient(_RankReport):
-    """A rank's own gradient was not finite. The node's other ranks are not reported for the same pass."""
+    """A rank's own gradient was not finite. The node's other ranks are not reported for the same pass.
+
+    With `mismatch`, the gradient may have been finite, but a replay of its passes gave another result.
+    """
 
     type: Literal["nonfinite"]
     step: int | None
+    mismatch: NotRequired[bool]
 
 
 class Stepped(_RankReport, rank_packets.Stepped):

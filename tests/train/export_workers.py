@@ -40,7 +40,7 @@ def llama():
 
     config = titan_workers.llama()
     model = upstream.model_config(for_cpu(hf_config.pretrained(Path(os.environ["MODEL"]), 16)))
-    (config if titan_workers.V0_4 else config.model_spec).model = model
+    (config if titan_workers.HAS_ENGINE else config.model_spec).model = model
     config.loss.loss_fn.global_vocab_size = model.vocab_size
     return config
 
@@ -50,7 +50,7 @@ def qwen(flavor="debugmodel", expert_parallel_degree=1):
 
     config = titan_workers.llama()
     config.parallelism.expert_parallel_degree = expert_parallel_degree
-    if titan_workers.V0_4:
+    if titan_workers.HAS_ENGINE:
         model = config.model = qwen3.build_model_config(flavor, seq_len=16, parallelism=config.parallelism)
     else:
         config.model_spec = qwen3.model_registry(flavor)
@@ -158,7 +158,7 @@ def assert_logits(folder, run, record, config, start, tolerance=1e-4):
 
 
 def _logits(model, tokens):
-    if not titan_workers.V0_4:
+    if not titan_workers.HAS_ENGINE:
         return model(tokens[None])[0]
     positions = tokens.argsort()
     return model(tokens, positions, model._get_attention_metadata(positions))
@@ -246,4 +246,4 @@ def assert_other_versions_work_or_are_named():
 
     moved = stock.data.replace(b"torchtitan.models", b"torchtitan.former")
     assert "torchtitan 0.2.1" in hint(ConfigPickle(moved, {"torchtitan": "0.2.1"}))
-    assert f"torchtitan {'0.4' if titan_workers.V0_4 else '0.3'}" in hint(ConfigPickle(moved, {}))
+    assert f"torchtitan {'0.4' if titan_workers.HAS_ENGINE else '0.3'}" in hint(ConfigPickle(moved, {}))

@@ -191,5 +191,5 @@ def recipe():
     config = upstream.load_config(find_config(os.environ["RECIPE"]), 16)
     model = upstream.model_config(config)
     model.layers = model.layers[: int(os.environ["LAYERS"])]
-    config.training.mixed_precision_param = "float32"  # most CPUs emulate bfloat16
+    upstream.set_field(config, "training.mixed_precision_param", "float32")  # most CPUs emulate bfloat16
     return config

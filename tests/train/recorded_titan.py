@@ -17,7 +17,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.titan.trainer import Trainer
 
 WRAPPER = "_checkpoint_wrapped_module."
-V0_4 = upstream.__name__.endswith("v0_4")
+HAS_ENGINE = upstream.__name__.endswith("engine")
 
 
 def shard(tensor):
@@ -30,8 +30,8 @@ def sharded_dimension(parameter):
 
 
 def plain_batch(batch):
-    """Returns the tokens, positions, documents and labels. With SDPA, only torchtitan 0.4 separates documents."""
-    if V0_4:
+    """Returns the tokens, positions, documents and labels. With SDPA, torchtitan 0.3 does not separate documents."""
+    if HAS_ENGINE:
         documents = (batch.positions == 0).cumsum(0)
         return [shard(tensor)[None] for tensor in (batch.input, batch.positions, documents, batch.labels)]
     inputs, labels = batch
@@ -150,7 +150,7 @@ def recorded(config):
 
     Trainer.train = record_and_train
     # With the stock 1e-8, AdamW would magnify the rounding error of a gradient that happens to be near zero.
-    if V0_4:
+    if HAS_ENGINE:
         config.optim.optimizer.optimizers[0].eps = 1e-5
     else:
         config.optimizer.param_groups[0].optimizer_kwargs["eps"] = 1e-5
@@ -165,11 +165,11 @@ def llama(seq_len=16):
 def paced_llama3_8b(seq_len=32):
     """The stock config in small, with the schedule of the debug model. It also runs on the CUDA rig."""
     config = narrow_llama.paced_llama3_8b_tiny(seq_len)
-    config.training.mixed_precision_param = "float32"
-    if V0_4:  # the rig runs only kernels that the CPU has
-        config.model.local_compile_regions = []
+    upstream.set_field(config, "training.mixed_precision_param", "float32")
+    if HAS_ENGINE:  # the rig runs only kernels that the CPU has
+        upstream.set_field(config, "model.local_compile_regions", [])
         upstream.unfuse_accumulation(config.model)
-    schedule = (config.optim if V0_4 else config).lr_scheduler
+    schedule = (config.optim if HAS_ENGINE else config).lr_scheduler
     schedule.warmup_steps = 2
     schedule.decay_ratio = 0.8
     return recorded(config)

@@ -39,7 +39,7 @@ def titan(faults, *arguments):
 
     def masked(loader, shard, index):
         batch = read(loader, shard, index)
-        if not titan_workers.V0_4:
+        if not titan_workers.HAS_ENGINE:
             batch[1][:, : (3 * shard + index) % 7] = -100
         seen[:] = shard, index
         return batch

@@ -1,12 +1,12 @@
 """Short documents fill their batches, although torchtitan 0.4's recipes limit their number."""
 
 import pytest
-from titan_workers import V0_4
+from titan_workers import HAS_ENGINE
 
 TOKENS = 128
 LIMITED_TOKENS = 64
 """16 documents of three digits and an end mark."""
-needs_limit = pytest.mark.skipif(not V0_4, reason="needs torchtitan 0.4")
+needs_limit = pytest.mark.skipif(not HAS_ENGINE, reason="needs torchtitan 0.4")
 
 
 def _loader(folder, *options):

@@ -24,7 +24,7 @@ RECIPES_0_4 = [
     ("qwen3_debugmodel", 2, 2, STREAMING),
     ("deepseek_v3_debugmodel", 1, 2, STREAMING),
 ]
-RECIPES = RECIPES_0_4 if titan_workers.V0_4 else RECIPES_0_3
+RECIPES = RECIPES_0_4 if titan_workers.HAS_ENGINE else RECIPES_0_3
 
 
 def case(name, ranks, layers, options):

@@ -207,7 +207,7 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
         ("--parallelism.tensor_parallel_degree 4", r"tensor_parallel_degree=4\) does not fit 2 ranks"),
         (
             "--training.global_batch_size 8",
-            "256 is not a multiple of 192" if workers.V0_4 else "8 is not a multiple of 6",
+            "256 is not a multiple of 192" if workers.HAS_ENGINE else "8 is not a multiple of 6",
         ),
         ("--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_schedule Fast", "Fast"),
         (
@@ -232,7 +232,7 @@ def test_options_reach_the_config(in_fork):
     in_fork(workers.options_reach_the_config)
 
 
-@pytest.mark.skipif(not workers.V0_4, reason="torchtitan 0.3 parses these options itself")
+@pytest.mark.skipif(not workers.HAS_ENGINE, reason="torchtitan 0.3 parses these options itself")
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -15,7 +15,8 @@ import train_workers
 from train_workers import send
 
 _SPEC = importlib.util.find_spec("torchtitan")
-V0_4 = _SPEC is not None and Path(_SPEC.origin).with_name("training_engine.py").exists()
+HAS_ENGINE = _SPEC is not None and Path(_SPEC.origin).with_name("training_engine.py").exists()
+"""Whether torchtitan is 0.4 or later."""
 
 
 def llama():
@@ -25,14 +26,15 @@ def llama():
     config = config_registry.for_cpu(narrow_llama.llama3_8b_tiny(seq_len=16))
     upstream.set_batch_size(config, 2)
     config.training.steps = 6
-    if V0_4:
+    if HAS_ENGINE:
         config.optim.lr_scheduler.warmup_steps = 2
-        config.model.local_compile_regions = []
+        upstream.set_field(config, "model.local_compile_regions", [])
         config.parallelism.num_pp_microbatches = 2
         config.dataloader.streaming_shuffle_buffer_size = 4
     else:
         config.lr_scheduler.warmup_steps = 2
-    config.profiler.enable_profiling = config.metrics.enable_tensorboard = False
+    upstream.set_field(config, "profiler.enable_profiling", False)
+    upstream.set_field(config, "metrics.enable_tensorboard", False)
     config.debug.seed = 1
     config.metrics.log_freq = 1
     return config
@@ -73,7 +75,7 @@ def numbered():
 
 def validated():
     config = llama()
-    if V0_4:
+    if HAS_ENGINE:
         from torchtitan.components.validator import Validator
 
         config.validator = Validator.Config(steps=1, dataloader=config.dataloader)
@@ -85,14 +87,15 @@ def validated():
 
 def moe(expert_parallel_degree=1):
     from slurm_ft.train.config_registry import for_cpu
+    from slurm_ft.train.patches.titan import upstream
 
     config = llama()
     config.parallelism.expert_parallel_degree = expert_parallel_degree
-    if V0_4:
+    if HAS_ENGINE:
         from torchtitan.models.deepseek_v3 import build_model_config
 
         model = config.model = build_model_config("debugmodel", seq_len=16, parallelism=config.parallelism)
-        model.local_compile_regions = []
+        upstream.set_field(config, "model.local_compile_regions", [])
     else:
         from torchtitan.models.deepseek_v3 import model_registry
 
@@ -110,7 +113,7 @@ def expert_parallel():
 
 
 def _labels(batch):
-    return (batch.labels if V0_4 else batch[1]).tolist()
+    return (batch.labels if HAS_ENGINE else batch[1]).tolist()
 
 
 def _observe(name, kill_at=None):
@@ -120,7 +123,7 @@ def _observe(name, kill_at=None):
 
     from slurm_ft.train.state.training_state import TrainingState
 
-    generator = "microbatch_generator" if V0_4 else "batch_generator"
+    generator = "microbatch_generator" if HAS_ENGINE else "batch_generator"
     generate = getattr(Trainer, generator)
     close = Trainer.close
 
@@ -134,7 +137,7 @@ def _observe(name, kill_at=None):
             yield batch
 
     def closing(trainer):
-        parts = (trainer.engine if V0_4 else trainer).model_parts
+        parts = (trainer.engine if HAS_ENGINE else trainer).model_parts
         state = {key: value for part in TrainingState(parts, []).weights() for key, value in part.items()}
         torch.save(state, Path(os.environ["SLURM_FT_RUN"], f"weights.{name}.{os.environ['RANK']}"))
         close(trainer)
@@ -204,7 +207,7 @@ def plain(config, *options):
         "--dump_folder", os.environ["SLURM_FT_RUN"], "--training.disable_cuda_graphs",
         "--parallelism.data_parallel_replicate_degree", os.environ["WORLD_SIZE"], *options,
     ]  # fmt: skip
-    if V0_4:  # it takes no fields from the command line
+    if HAS_ENGINE:  # it takes no fields from the command line
         from torchtitan.components.checkpointer import CheckpointManager
 
         from slurm_ft.train.patches.titan import upstream
@@ -215,7 +218,7 @@ def plain(config, *options):
             stock.checkpointer = CheckpointManager.Config()
         globals()[config] = lambda: upstream.parse_overrides(stock, arguments)
     sys.argv[1:] = ["--module", "titan_workers", "--config", config]
-    sys.argv += [] if V0_4 else ["--parallelism.spmd_backend", "partial_dtensor", *arguments]
+    sys.argv += [] if HAS_ENGINE else ["--parallelism.spmd_backend", "partial_dtensor", *arguments]
     torchtitan.train.main()
 
 
@@ -346,12 +349,12 @@ def options_reach_the_config():
         "--checkpoint.exclude_from_loading dataloader,lr_scheduler --checkpoint.export-dtype bfloat16"
     )
     config = _config(*options.split(), replicas=2)
-    unit = 48 if V0_4 else 1
+    unit = 48 if HAS_ENGINE else 1
     checkpoint = config.checkpoint
     fields = list(_fields(config.to_dict()))
     assert (upstream.seq_len(config), upstream.local_batch(config), config.debug.seed) == (48, 4 * unit, 7)
     assert getattr(config.training, upstream.GLOBAL_BATCH) == 16 * unit
-    assert (config.optim if V0_4 else config.training).max_norm == 0.5
+    assert (config.optim if HAS_ENGINE else config.training).max_norm == 0.5
     assert any("'lr': 0.25" in value for _, value in fields)
     assert checkpoint.enable and not checkpoint.last_save_model_only and checkpoint.export_dtype == "bfloat16"
     assert checkpoint.exclude_from_loading == ["dataloader", "lr_scheduler"]

@@ -371,24 +371,29 @@ PATCHES = {
     ),
     "token_buffers": _torchtitan(
         target="HuggingFaceTextDataset.state_dict and ChatDataset.state_dict",
-        reason="Copies the token buffers into the state, for `titan`.",
+        reason="Copies the token buffers into the state, for `titan`. Only with 0.3.",
         without="a data loader with workers can repeat a document after a restart",
     ),
     "loss_reporting": _torchtitan(
-        target="MetricsProcessor.log",
+        target="MetricsProcessor.log or log_async",
         reason="Captures the loss of `titan`, and skips training steps that a heal discards.",
         without="the run's status shows no loss",
     ),
     "metric_loggers": _torchtitan(
         target="MetricsProcessor._build_metric_logger",
-        reason="Writes the metrics of all attempts of `titan` to one directory.",
+        reason="Writes the metrics of all attempts of `titan` to one directory. Only with 0.3 and 0.4.",
         without="TensorBoard shows each attempt as a separate run",
     ),
     "split_step": _torchtitan(
-        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad, MetricsProcessor.reset and "
-        "clip_grad_norm_",
-        reason="Lets `titan` check, average, clip and commit a gradient between the backward pass and the update.",
+        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad and MetricsProcessor.reset",
+        reason="Lets `titan` check, average and commit a gradient between the backward pass and the update.",
         without="replicas train different models",
+        required=True,
+    ),
+    "stock_clipping": _torchtitan(
+        target="clip_grad_norm_",
+        reason="Lets `titan` clip a gradient while it waits for the vote. Only with 0.3.",
+        without="`titan` cannot apply a gradient",
         required=True,
     ),
     "checkpoint_hooks": _torchtitan(
@@ -397,15 +402,9 @@ PATCHES = {
         without="`titan` cannot resume correctly from torchtitan's checkpoints",
         required=True,
     ),
-    "titan_interface": _torchtitan(
-        target="torchtitan's Trainer and its components, such as the optimizer's zero_grad",
-        reason="Gives `titan` one interface to torchtitan 0.3 and 0.4.",
-        without="`titan` cannot start",
-        required=True,
-    ),
     "config_parser": _torchtitan(
         target="ConfigManager._load_config",
-        reason="Applies torchtitan's command-line options to the config that `titan` has prepared.",
+        reason="Applies torchtitan's command-line options to the config that `titan` has prepared. Only with 0.3.",
         without="`titan` cannot start",
         required=True,
     ),

@@ -58,9 +58,3 @@ def patch_token_buffers() -> None:
 
     for dataset in (text_datasets.HuggingFaceTextDataset, text_datasets.ChatDataset):
         wrap("token_buffers", dataset, "state_dict")(state_dict)
-
-
-@applying("loss_reporting")
-def wrap_metrics_log(processor: Any, wrapper: Callable[..., None]) -> None:
-    """Routes a MetricsProcessor's log() through `wrapper(original, ...)`."""
-    wrap("loss_reporting", processor, "log")(wrapper)

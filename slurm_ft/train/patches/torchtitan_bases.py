@@ -22,7 +22,7 @@ class FTManagerBase(TorchFTManager):  # type: ignore[misc]
         self._manager = manager
 
 
-class CheckpointManagerBase(upstream.CheckpointManager):  # type: ignore[misc]
+class CheckpointManagerBase(upstream.CheckpointManager):
     """A CheckpointManager that writes on every save(), with hooks for extra state and for the step to resume from."""
 
     destination = ""
@@ -46,9 +46,8 @@ class CheckpointManagerBase(upstream.CheckpointManager):  # type: ignore[misc]
         return str(super()._create_checkpoint_id(step))
 
     def load_from(self, path: str) -> None:
-        """Resumes from the checkpoint at `path`, which may be outside the configured directory."""
         with torch.no_grad():
-            self.dcp_load(self._states_to_load(False), path, from_hf=False, from_quantized=False)
+            super().load_from(path)
 
     def _create_checkpoint_id(self, *args: Any, **kwargs: Any) -> str:
         return self.destination or str(super()._create_checkpoint_id(*args, **kwargs))
@@ -61,21 +60,3 @@ class CheckpointManagerBase(upstream.CheckpointManager):  # type: ignore[misc]
 
     def _flattened_model_states_sd(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
         return self.extend_state(super()._flattened_model_states_sd(state_dict))
-
-
-class MetricsProcessorBase(upstream.metrics.MetricsProcessor):  # type: ignore[misc]
-    """A MetricsProcessor whose subclass creates the TensorBoard and W&B loggers."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        with applying("metric_loggers"):
-            require(super(), "_build_metric_logger")
-        super().__init__(*args, **kwargs)
-
-    def build_loggers(self, *, config: Any, metrics_rank: int, dump_folder: str, **options: Any) -> Any:
-        """Returns this rank's LoggerContainer. `metrics_rank` is the rank that has the loss."""
-        raise NotImplementedError
-
-    def _build_metric_logger(self, *, pp_schedule: str, **options: Any) -> Any:
-        dimensions = {name: options.pop(name) for name in ("parallel_dims", "parallelism_context") if name in options}
-        rank = upstream.metrics._get_metrics_rank(**dimensions, pp_schedule=pp_schedule)
-        return self.build_loggers(metrics_rank=rank, **options)

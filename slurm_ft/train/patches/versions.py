@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 import re
 import sys
+import traceback
+from collections.abc import Iterator
 
+from slurm_ft.errors import SlurmFTError
 from slurm_ft.util.own_python import find_user_package
 
 SUPPORTED_VERSIONS = {
     "torch": tuple(f"2.{minor}" for minor in range(6, 17)),
     "torchft": ("0.2.0",),
-    "torchtitan": ("0.3.0", "0.4.0"),
-    "datasets": ("4.7",),
+    "torchtitan": ("0.3.0", "0.4.0", "0.5.0"),
+    "datasets": ("4.7", "5.2"),
     "accelerate": ("1.16",),
     "transformers": (*(f"4.{minor}" for minor in range(52, 58)), *(f"5.{minor}" for minor in range(28))),
     "lightning": ("2.4", "2.5", "2.6"),
@@ -38,7 +42,7 @@ AT_RISK = {
 }
 """The packages on which recovery depends, and what an untested version puts at risk."""
 
-MIN_TORCH_FOR_TITAN = {(0, 3): (2, 13), (0, 4): (2, 15)}
+MIN_TORCH_FOR_TITAN = {(0, 3): (2, 13), (0, 4): (2, 15), (0, 5): (2, 16)}
 """torchtitan does not declare which torch it needs, so pip cannot check this."""
 
 UNKNOWN = "unknown"
@@ -78,6 +82,8 @@ def untested_warning(package: str, version: str | None) -> str:
     if package == "torch" and is_old_torch(version):
         return f"torch version {version} is older than {SUPPORTED_VERSIONS[package][0]}: {OLD_TORCH_LIMITS}"
     risk = f": {AT_RISK[package]}" if package in AT_RISK else ""
+    if package == "torchtitan" and (newer := _describe_newer_titan(version)):
+        return f"{newer}{risk}; {tested_titan_hint()}"
     return f"{package} version {version} is untested (supported: {describe_supported(package)}){risk}"
 
 
@@ -93,6 +99,43 @@ def is_old_torch(version: str | None) -> bool:
 def _series(version: str | None) -> tuple[int, int] | None:
     match = re.match(r"(\d+)\.(\d+)", version or "")
     return (int(match[1]), int(match[2])) if match else None
+
+
+def _release(version: str | None) -> tuple[int, ...]:
+    match = re.match(r"\d+(\.\d+){0,2}", version or "")
+    return tuple(map(int, match[0].split("."))) if match else ()
+
+
+def _describe_newer_titan(version: str | None) -> str:
+    if _release(version) <= _release(SUPPORTED_VERSIONS["torchtitan"][-1]):
+        return ""
+    return f"torchtitan {version} is newer than the supported versions ({describe_supported('torchtitan')})"
+
+
+def newer_titan() -> str:
+    """Says that the installed torchtitan is newer than all supported ones, or returns ""."""
+    return _describe_newer_titan(find_version("torchtitan"))
+
+
+def tested_titan_hint() -> str:
+    """Names the newest supported torchtitan that runs on the installed torch."""
+    torch = _series(find_version("torch"))
+    tested = SUPPORTED_VERSIONS["torchtitan"]
+    fitting = [each for each in tested if torch is None or torch >= MIN_TORCH_FOR_TITAN[_series(each) or (0, 0)]]
+    return f"to use a tested one, run `pip install torchtitan=={(fitting or tested)[-1]}`"
+
+
+@contextlib.contextmanager
+def naming_newer_titan() -> Iterator[None]:
+    """Turns the kinds of error that a changed interface causes into one that begins with the unknown version."""
+    try:
+        yield
+    except (AttributeError, ImportError, LookupError, NameError, TypeError) as failure:
+        if newer := newer_titan():
+            traceback.print_exc()
+            cause = f"{type(failure).__name__}: {failure}".splitlines()[0]
+            raise SlurmFTError(f"{newer}, and slurm-ft fails with it: {cause}", tested_titan_hint()) from failure
+        raise
 
 
 def titan_conflict() -> tuple[str, str] | None:

@@ -47,9 +47,9 @@ def warn_nonfinite(step: int | None) -> None:
     print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
 
 
-def report_nonfinite(step: int | None) -> None:
-    """Tells the controller that this node may be faulty (core/nonfinite.py)."""
-    progress.send("nonfinite", step=step)
+def report_nonfinite(step: int | None, is_mismatch: bool = False) -> None:
+    """Tells the controller that this node may be faulty (core/nonfinite.py). A mismatch in a replay counts the same."""
+    progress.send("nonfinite", step=step, mismatch=is_mismatch)
 
 
 class NonFiniteStreak:

@@ -16,7 +16,7 @@ from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
 from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
-from slurm_ft.train.patches.versions import titan_conflict
+from slurm_ft.train.patches.versions import naming_newer_titan, titan_conflict
 from slurm_ft.train.titan.options import (
     MODES,
     MissingData,
@@ -78,6 +78,7 @@ class _ShortLog(logging.Filter):
     NOISE = (
         "Error running lspci",
         "Peak flops undefined",
+        "Peak FLOPS unknown for cpu",
         "initial_load_model_only=True has no effect",
         "model.safetensors.index.json not found",
         "Unable to reset NCCL flight recorder",
@@ -249,7 +250,8 @@ def command(rest: tuple[str, ...], **options: Any) -> None:
     REPLICA_GROUP_ID it trains without fault tolerance.
     """
     try:
-        run(options, rest)
+        with naming_newer_titan():
+            run(options, rest)
     except UnavailableHere as failure:
         if options["check"]:  # inconclusive, since compute nodes may differ: see submit/titan_check.py
             raise SlurmFTError(failure.message, failure.hint) from None

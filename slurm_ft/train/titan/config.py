@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import zlib
-from functools import partial, reduce
+from functools import partial
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -93,11 +93,10 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
 
 def _set(config: Any, field: str, value: Any, reason: str = "") -> None:
     """Sets a dotted field. A `reason` marks a change that the user did not ask for, which is logged."""
-    *sections, name = field.split(".")
-    section = reduce(getattr, sections, config)
-    if reason and getattr(section, name) != value:
-        logger.warning("changed %s from %r to %r: %s", field, getattr(section, name), value, reason)
-    setattr(section, name, value)
+    before = upstream.get_field(config, field)
+    if reason and before != value:
+        logger.warning("changed %s from %r to %r: %s", upstream.field_name(field), before, value, reason)
+    upstream.set_field(config, field, value)
 
 
 def _set_all(config: Any, values: dict[str, Any], reason: str) -> None:
@@ -229,7 +228,7 @@ def _lift_document_limit(config: Any, rest: tuple[str, ...]) -> None:
     field = "dataloader.max_num_documents"
     is_given = any(field in argument.replace("-", "_") for argument in rest)
     limits_own_files = upstream.LIMITS_DOCUMENTS and isinstance(config.dataloader, FileLoader.Config)
-    if limits_own_files and config.training.disable_cuda_graphs and not is_given:
+    if limits_own_files and upstream.get_field(config, "training.disable_cuda_graphs") and not is_given:
         _set(config, field, None, f"short documents would leave padding; pass --{field} to keep a limit")
 
 

@@ -14,6 +14,8 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.versions import find_version
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+MOVED_MODULES = {"slurm_ft.train.patches.titan.v0_4.attention": "slurm_ft.train.patches.titan.engine.attention"}
+"""The present names of the modules that the checkpoints of earlier releases refer to."""
 
 
 class ConfigPickle(NamedTuple):
@@ -28,7 +30,7 @@ class ConfigPickle(NamedTuple):
 
     def load(self) -> Any:
         if self._writer().get("Python", PYTHON) == PYTHON:
-            return dill.loads(self.data)
+            return _Unpickler(io.BytesIO(self.data)).load()
         return _WithoutBytecode(self).load()
 
     def unusable(self, cause: object) -> UsageError:
@@ -49,7 +51,12 @@ class ConfigPickle(NamedTuple):
         return versions
 
 
-class _WithoutBytecode(dill.Unpickler):  # type: ignore[misc]
+class _Unpickler(dill.Unpickler):  # type: ignore[misc]
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(MOVED_MODULES.get(module, module), name)
+
+
+class _WithoutBytecode(_Unpickler):
     """Replaces the functions that were pickled by value, because the bytecode of another Python can crash this one.
 
     In stock configs they only initialize weights, which an export does not do.

@@ -50,7 +50,7 @@ class Checkpointer(CheckpointManagerBase):
     The caller decides when to save, since replicas are equal at sync steps only."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(upstream.CheckpointManager.Config):  # type: ignore[misc]
+    class Config(upstream.CheckpointManager.Config):
         enable_ft_dataloader_checkpoints: bool = False
         """Has no effect: data positions are always saved."""
 
@@ -108,7 +108,7 @@ class Checkpointer(CheckpointManagerBase):
     def dcp_load(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
         folder = Path(checkpoint_id)
         if is_save(folder):
-            self.loaded_stamp = initial_load.load(self._trainer, folder, state_dict.keys())
+            self.loaded_stamp = initial_load.load(self._trainer, folder, state_dict.keys(), self.is_loading)
         else:
             self._load_distributed(state_dict, checkpoint_id, from_hf, from_quantized)
         self.loaded_path = checkpoint_id

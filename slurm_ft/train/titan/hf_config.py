@@ -20,13 +20,6 @@ FAMILIES = {"Llama3Model.Config": "llama", "FaultTolerantLlama3Model.Config": "l
 CLASSES = {"llama": "LlamaForCausalLM", "qwen3": "Qwen3ForCausalLM", "qwen3_moe": "Qwen3MoeForCausalLM"}
 LENGTHS = {"llama": 131072, "qwen3": 40960}
 """The context lengths of the published models. torchtitan cuts a config's own to the training length."""
-LLAMA_SCALING = {
-    "factor": "scaling_factor",
-    "low_freq_factor": "low_freq_factor",
-    "high_freq_factor": "high_freq_factor",
-    "original_max_position_embeddings": "original_max_position_embeddings",
-}
-"""torchtitan's names for the RoPE settings of transformers."""
 
 
 def settings_of(config: Any, tokenizer: Any, start: Settings) -> Settings:
@@ -66,9 +59,9 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
     if not any(folder.glob("*.safetensors")):
         raise UsageError(f"{folder} has no weights", "download the model's *.safetensors files too")
     config.hf_assets_path = str(folder)
-    config.profiler.enable_profiling = False
+    upstream.set_field(config, "profiler.enable_profiling", False)
     if not has_accelerator():  # most CPUs emulate bfloat16, which is many times slower
-        config.training.mixed_precision_param = "float32"
+        upstream.set_field(config, "training.mixed_precision_param", "float32")
     upstream.start_from(config, str(folder.absolute()))
     return config
 
@@ -82,14 +75,13 @@ def _llama(settings: Settings, seq_len: int) -> Any:
     for key, value in (fixed | {"quantization_config": None}).items():
         if settings.get(key) not in (None, value):
             raise ValueError(f"torchtitan's Llama does not support {key} {settings[key]}")
-    rope = {"dim": dim // heads, "theta": settings.get("rope_theta", 10000.0), "scaling": "none"}
-    if scaling := settings.get("rope_scaling"):
-        if scaling.get("rope_type") != "llama3":
-            raise ValueError(f"only Llama 3's rope_scaling is supported, not {scaling}")
-        rope |= {"scaling": "llama"} | {ours: scaling[theirs] for theirs, ours in LLAMA_SCALING.items()}
+    rope = {"dim": dim // heads, "theta": settings.get("rope_theta", 10000.0)}
+    scaling = settings.get("rope_scaling")
+    if scaling and scaling.get("rope_type") != "llama3":
+        raise ValueError(f"only Llama 3's rope_scaling is supported, not {scaling}")
     config = upstream.llama_config(
         seq_len,
-        rope,
+        rope | upstream.rope_fields(scaling),
         dim=dim,
         n_heads=heads,
         n_kv_heads=settings.get("num_key_value_heads"),
@@ -147,16 +139,7 @@ def _feed_forward(layer: Any, family: str) -> Settings:
 
 
 def _scaling(rope: Any) -> Settings | None:
-    if rope.scaling == "none":
-        return None
-    if rope.scaling == "llama":
-        return {"rope_type": "llama3"} | {theirs: getattr(rope, ours) for theirs, ours in LLAMA_SCALING.items()}
-    return {
-        "rope_type": "yarn",
-        "factor": rope.rope_factor,
-        "attention_factor": 1.0,
-        "beta_fast": rope.beta_fast,
-        "beta_slow": rope.beta_slow,
-        "truncate": rope.truncate,
-        "original_max_position_embeddings": rope.original_seq_len,
-    }
+    scaling = upstream.rope_scaling(rope)
+    if scaling and scaling["rope_type"] == "yarn":
+        scaling["attention_factor"] = 1.0  # in torchtitan, these models only rotate
+    return scaling

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import torch
@@ -19,13 +19,14 @@ from slurm_ft.train.titan.save_reader import OUTER_MOMENTUM, OpenedSave
 from slurm_ft.train.titan.verification import parameter_names
 
 
-def load(trainer: TitanReplica, folder: Path, parts: Collection[str]) -> str:
-    """Loads the weights, and those of torchtitan's other states that `parts` names. Returns the stamp to verify."""
+def load(trainer: TitanReplica, folder: Path, parts: Collection[str], is_wanted: Callable[[str], bool]) -> str:
+    """Loads the wanted weights, and torchtitan's other states that `parts` names. Returns the stamp to verify."""
     with contextlib.ExitStack() as stack:
         save = OpenedSave(folder, stack)
         first = save.files[0]
         for name, tensor in trainer.state.named_weights().items():
-            save.fill(tensor, name)
+            if is_wanted(name):
+                save.fill(tensor, name)
         for file in reversed(save.files):
             trainer.state.load_modules(map_tensors(file.read, file.state["user"]["titan"].get("modules", {})))
         if "optimizer" in parts:

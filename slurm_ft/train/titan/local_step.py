@@ -13,11 +13,12 @@ from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite,
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite, finite_flags
 from slurm_ft.train.state.shards import local, local_shard, parameters_of
+from slurm_ft.train.titan.replay import Replay
 from slurm_ft.train.titan.replica import TitanReplica
 
 MAX_GRADIENT_NORM = 1e19
 """A larger gradient counts as non-finite. Clipping squares it in float32, which overflows from 1.8e19, and torchtitan
-0.4 then ends the process."""
+then ends the process."""
 
 
 class LocalStep:
@@ -27,6 +28,7 @@ class LocalStep:
         loss: This rank's part of the loss of the passes so far.
         culprit: Whether the last non-finite gradient may have begun in this rank.
         streak: The consecutive training steps with a non-finite gradient.
+        replay: The check for silent data corruption.
     """
 
     def __init__(self, trainer: TitanReplica, train_step: Callable[[Iterator[Any]], None]) -> None:
@@ -36,12 +38,14 @@ class LocalStep:
         self._buffers = StepBuffers(self._model)
         self.culprit = False
         self.streak = NonFiniteStreak()
+        self.replay = Replay(trainer)
 
     @property
     def expert_counts(self) -> list[torch.Tensor]:
         return [local(count) for count in upstream.expert_counts(self._model.modules())]
 
-    def begin(self) -> None:
+    def begin(self, may_replay: bool) -> None:
+        self.replay.begin(may_replay)
         self._split.begin()
         self._buffers.before = self._buffers.copy()
         self._tokens = self._trainer.ntokens_seen
@@ -52,8 +56,13 @@ class LocalStep:
         self.loss = torch.zeros((), device=self._trainer.device)
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None = None) -> None:
-        """Adds `passes` forward and backward passes to the gradient."""
-        self.loss = self.loss + self._split.compute(batches, passes, prepare)
+        """Adds `passes` forward and backward passes to the gradient. A mismatch in their replay leaves no gradient."""
+        if self.replay.has_mismatch:
+            return
+        with self.replay.checking():
+            self.loss = self.loss + self._split.compute(batches, passes, prepare)
+        if self.replay.has_mismatch:
+            self._clear()
 
     def discard(self) -> None:
         """Undoes all passes since `begin`."""
@@ -75,6 +84,7 @@ class LocalStep:
 
     def apply(self) -> None:
         """Clips and applies the gradient, and logs `loss`."""
+        self.replay.conclude()
         self._split.update(self.loss, self._trainer.dataloader.sample)
 
     def is_finite(self, gradients: list[torch.Tensor] | None = None, weight: float = 1.0) -> bool:
@@ -131,16 +141,17 @@ class LocalStep:
             yield batch
 
     def train(self, batches: Iterator[Any]) -> None:
-        """Runs an inner step of DiLoCo or LocalSGD. A non-finite gradient costs its batch, and not the interval."""
+        """Runs an inner step of DiLoCo or LocalSGD. A bad gradient costs its batch, and not the interval."""
         trainer = self._trainer
-        self.begin()
+        self.begin(may_replay=True)
         self.compute(self._read_together(batches), trainer.gradient_accumulation_steps)
-        if self.is_finite():
+        has_mismatch = self.replay.has_mismatch
+        if not has_mismatch and self.is_finite():
             self.streak.reset()
             self.apply()
             return
         self.discard()
-        if self.has_finite_weights():  # otherwise the next sync step reports and repairs them
+        if not has_mismatch and self.has_finite_weights():  # otherwise the next sync step reports and repairs them
             self.count_nonfinite()
         if self.streak.length >= trainer.interval and trainer.manager is not None:
             trainer.manager.contributes = False

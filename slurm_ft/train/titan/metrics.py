@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -14,9 +15,7 @@ import torch.distributed as dist
 from torch.utils.tensorboard import SummaryWriter
 
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.state.shards import State
 from slurm_ft.util.io_thread import IOThread
 
 logger = logging.getLogger(__name__)
@@ -26,7 +25,7 @@ RETRY_DELAY = 60.0
 CLOSE_TIMEOUT = 60.0
 
 
-class Metrics(MetricsProcessorBase):
+class Metrics(upstream.MetricsProcessor):  # type: ignore[misc]
     """Writes the metrics of all attempts to one directory.
 
     torchtitan creates a directory per start, which TensorBoard shows as separate runs.
@@ -36,34 +35,24 @@ class Metrics(MetricsProcessorBase):
     class Config(upstream.metrics.MetricsProcessor.Config):  # type: ignore[misc]
         pass
 
-    def build_loggers(
-        self,
-        *,
-        config: Config,
-        metrics_rank: int,
-        dump_folder: str,
-        config_dict: State | None = None,
-        tag: str | None = None,
-        **_: Any,
-    ) -> Any:
-        info = RankInfo.from_environ()
-        rank = dist.get_rank()
-        loggers = upstream.metrics.LoggerContainer()
-        if rank != metrics_rank and not config.save_for_all_ranks:
-            return loggers
-        folder = Path(dump_folder, config.save_tb_folder, f"replica_{info.replica}" if info.fault_tolerant else "")
-        folder = folder / f"rank_{rank}" if config.save_for_all_ranks else folder
-        if config.enable_wandb:
-            try:
-                loggers.add_logger(upstream.metrics.WandBLogger(str(folder), config_dict=config_dict, tag=tag))
-            except Exception as failure:  # training continues without W&B
-                logger.error("cannot start the W&B logger: %s", failure)
-        if config.enable_tensorboard:
-            loggers.add_logger(TensorBoard(folder, tag))
-        return loggers
+    def open_tensorboard(self, config: Config, dump_folder: str, tag: str | None) -> TensorBoard:
+        return TensorBoard(_log_folder(config, dump_folder), tag)
+
+    def open_wandb(self, config: Config, dump_folder: str, start: Callable[[str], Any]) -> Any:
+        try:
+            return start(str(_log_folder(config, dump_folder)))
+        except Exception as failure:  # training continues without W&B
+            logger.error("cannot start the W&B logger: %s", failure)
+            return None
 
 
-class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
+def _log_folder(config: Metrics.Config, dump_folder: str) -> Path:
+    info = RankInfo.from_environ()
+    folder = Path(dump_folder, config.save_tb_folder, f"replica_{info.replica}" if info.fault_tolerant else "")
+    return folder / f"rank_{dist.get_rank()}" if config.save_for_all_ranks else folder
+
+
+class TensorBoard:
     """A TensorBoard logger in which a repeated training step replaces the values logged before, even by an earlier
     attempt.
 

@@ -11,6 +11,9 @@ pending.
 
 That wait does not count against `comm.train_timeout_seconds`. The healing replica runs a pass of its own only if its
 peers could not commit without it.
+
+A step that torchtitan's `sdc_replayer` may check in any member is not overlapped either. After a mismatch, all members
+vote against the step, and repeat it.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ class Totals(NamedTuple):
     nonfinite: float
     weight: float
     loss: float
+    mismatches: float
     used: list[float]
     extra: list[float]
 
@@ -62,6 +66,7 @@ class PerStep:
         self._last_members: list[int] = []  # of the last commit; a healed replica gets its donor's
         self._nonfinite_step: int | None = None  # the last step in which this replica's gradient was not finite
         self._saw_nonfinite = False  # in any member, during the latest try
+        self._steady_steps = 0  # in a row, including the current one
         self._weight: Any = 0.0  # of this replica's gradient in the average
         manager.register_state_dict_fn("members", self._load_members, lambda: self._last_members)
 
@@ -73,8 +78,9 @@ class PerStep:
         manager = self._manager
         local = self._local
         manager.start_quorum()
-        local.begin()
+        self._steady_steps = self._steady_steps + 1 if manager.is_steady else 0
         overlapped_passes = self._overlapped_passes(follows_nonfinite=self._saw_nonfinite)
+        local.begin(may_replay=not overlapped_passes)
         self._averager.begin(overlapped_passes)
         self._weight = 0.0
         self._saw_nonfinite = False
@@ -109,7 +115,9 @@ class PerStep:
 
     def _overlapped_passes(self, follows_nonfinite: bool) -> int:
         """Returns the passes of this step if it is overlapped, or else 0. That is equal in all ranks of all members."""
-        may_overlap = self._averager.can_overlap and self._manager.is_steady and not follows_nonfinite
+        # A member's replays begin when it loads a state, which it does only outside a steady quorum.
+        is_past_replays = self._steady_steps > self._local.replay.steps
+        may_overlap = self._averager.can_overlap and is_past_replays and not follows_nonfinite
         return self._common_passes() if may_overlap else 0
 
     def _common_passes(self) -> int:
@@ -224,24 +232,30 @@ class PerStep:
     def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
         """Sums what each member has computed. Returns None if the step has failed."""
         sums = sum_across(self._manager, self._own_answer(not finite, extra)).tolist()
-        return None if self._failed() else self._totals(sums)
+        if self._failed():
+            return None
+        totals = self._totals(sums)
+        if totals.mismatches:
+            self._manager.reject("a replica's passes gave another result in their replay")
+            return None
+        return totals
 
     # -- both
 
     def _own_answer(self, nonfinite: bool | torch.Tensor, extra: Sequence[float]) -> torch.Tensor:
         """Returns this replica's term of the roll call, on the device."""
         scalars = [nonfinite, self._weight, self._local.loss]  # they may be on the device already
-        numbers = [*(0.0 for _ in scalars), *self._averager.used(), *extra]
+        numbers = [*(0.0 for _ in scalars), self._local.replay.has_mismatch, *self._averager.used(), *extra]
         answer = torch.tensor(numbers, dtype=torch.float64, device=self._trainer.device)
         for index, value in enumerate(scalars):
             answer[index].fill_(value)
         return answer
 
     def _totals(self, sums: list[float]) -> Totals:
-        nonfinite, weight, loss, *rest = sums
+        nonfinite, weight, loss, mismatches, *rest = sums
         self._saw_nonfinite |= bool(nonfinite)
         parameters = len(self._parameters)
-        return Totals(nonfinite, weight, loss, rest[:parameters], rest[parameters:])
+        return Totals(nonfinite, weight, loss, mismatches, rest[:parameters], rest[parameters:])
 
     def _sum_expert_counts(self) -> None:
         if counts := self._local.expert_counts:

@@ -100,6 +100,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         committed_step: The training step of the last commit, to which a failed one rolls back.
         step_offset: The training step at the last commit, minus the intervals that torchft has counted.
         heals_seen: The number of heals before the current training step.
+        steps_to_replay: How many more training steps torchtitan's `sdc_replayer` checks (replay.py).
     """
 
     group: ReplicaGroup
@@ -114,6 +115,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         self.committed_step = 0
         self.step_offset = 0
         self.heals_seen = 0
+        self.steps_to_replay = upstream.replayed_steps(config)
         self._build(config)
 
     def _build(self, config: Any) -> None:
@@ -158,13 +160,17 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         report_phase("joined")
         return dimensions
 
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        super().load_state_dict(state_dict)
+        self.steps_to_replay = upstream.replayed_steps(self.config)
+
     def fsdp_modules(self) -> list[FSDPModule]:
         return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
 
     def overlappable_units(self) -> list[list[Any]]:
         """Returns the parameters of each FSDP unit whose gradients can cross replicas during a backward pass."""
         # A pipeline runs an extra backward pass to infer shapes. An offloaded gradient has left the GPU by then.
-        if self.parallel_dims.pp_enabled or self.config.training.enable_cpu_offload:
+        if self.parallel_dims.pp_enabled or upstream.get_field(self.config, "training.enable_cpu_offload"):
             return []
         return [unit for part in self.model_parts for unit in fsdp_unit_parameters(part)]
 

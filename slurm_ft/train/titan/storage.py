@@ -25,6 +25,7 @@ from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.patches import object_collectives
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate
@@ -105,6 +106,9 @@ class TitanStorage:
         protection.update(folder=trainer.config.dump_folder)
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
+        has_frozen_weights = not all(each.requires_grad for part in trainer.model_parts for each in part.parameters())
+        if self._config.last_save_in_hf and has_frozen_weights and not self._config.enable:
+            self._checkpointer(folder="final")  # torchtitan may refuse to export them, and must say so before training
 
     def _describe(self) -> description.Description:
         last = last_save(self._info.run)
@@ -267,13 +271,12 @@ class TitanStorage:
         adapter = self._trainer.config.model_spec.state_dict_adapter
         return Checkpointer(
             dataclasses.replace(self._config, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
-            dataloader=trainer.dataloader,
             model_parts=trainer.model_parts,
             optimizers=trainer.optimizers,
             lr_schedulers=trainer.lr_schedulers,
-            states={"train_state": trainer},
             sd_adapter=adapter(trainer.model_config, trainer.config.hf_assets_path) if adapter else None,
             base_folder=trainer.config.dump_folder,
+            **upstream.checkpointed(trainer),
         )
 
     # -- periodic and requested checkpoints

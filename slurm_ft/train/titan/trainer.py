@@ -25,7 +25,6 @@ from torchtitan.distributed import utils as dist_utils
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
-from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
@@ -108,7 +107,7 @@ class Trainer(TitanReplica):
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
             self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
         self._storage = TitanStorage(self)
-        wrap_metrics_log(self.metrics_processor, self._log_metrics)
+        upstream.wrap_metrics_log(self.metrics_processor, self._log_metrics)
 
     def _step_function(self) -> Callable[[Any], None]:
         """Returns the function that runs a training step in the configured mode."""

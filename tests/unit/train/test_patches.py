@@ -110,12 +110,35 @@ def test_reconfigure_of_torchft_nightly_is_watched():
         group.reconfigure(SimpleNamespace(handles=["", ""]))
 
 
-def test_torchtitan_0_4_provides_every_name_in_use():
+def names_in(file):
+    """Returns the public names that a module of patches/titan defines, or imports in order to provide them."""
+    tree = ast.parse((TRAIN / "patches/titan" / file).read_text())
+    names = set()
+    for node in tree.body:
+        match node:
+            case (
+                ast.FunctionDef(name)
+                | ast.ClassDef(name)
+                | ast.Assign([ast.Name(name)])
+                | ast.AnnAssign(ast.Name(name))
+            ):
+                names.add(name)
+            case ast.ImportFrom(names=aliases):
+                names |= {each.asname or each.name for each in aliases if each.asname or file.endswith("__init__.py")}
+    return {name for name in names if not is_private(name)}
+
+
+@pytest.mark.parametrize("file", ["v0_4.py", "v0_5.py"])
+def test_a_release_of_torchtitan_has_exactly_the_differences_in_use(file):
+    shared = "".join(each.read_text() for each in TRAIN.glob("patches/titan/engine/*.py"))
+    assert names_in(file) == set(re.findall(r"(?<![.\w])release\.(\w+)", shared))
+
+
+def test_torchtitan_with_an_engine_provides_every_name_in_use():
     """CI has only torchtitan 0.3."""
     sources = [file.read_text() for file in TRAIN.rglob("*.py")]
     used = set(re.findall(r"upstream\.(\w+)", "".join(text for text in sources if "titan import upstream" in text)))
-    tree = ast.parse((TRAIN / "patches/titan/v0_4/__init__.py").read_text())
-    assert used == {node.name for node in ast.walk(tree) if isinstance(node, ast.alias)}
+    assert used == names_in("engine/__init__.py") - {"release"}
 
 
 def is_private(name):

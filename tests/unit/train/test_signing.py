@@ -49,7 +49,7 @@ REVIEWED = {
     "train/data/stream.py": (1, POSITION),
     "train/patches/deferred_server.py": (1, NO_PICKLE),
     "train/patches/lightning.py": (1, SIGNED),
-    "train/patches/titan/v0_4/checkpoint.py": (1, SIGNED),
+    "train/patches/titan/engine/checkpoint.py": (1, SIGNED),
     "train/recovery/checkpoint_writer.py": (1, SIGNED),
     "train/recovery/disk.py": (1, FILE),
     "train/recovery/jit/requests.py": (2, SIGNED),

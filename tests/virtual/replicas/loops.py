@@ -212,7 +212,8 @@ class TitanLoop(Loop):
             is_idle=lambda: False,
         )
         local_step = SimpleNamespace(
-            begin=self._discard,
+            begin=lambda may_replay: self._discard(),
+            replay=SimpleNamespace(steps=0, has_mismatch=False),
             discard=self._discard,
             compute=self._compute,
             apply=self.optimizer.step,

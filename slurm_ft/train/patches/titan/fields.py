@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import reduce
 from typing import Any
 
 
@@ -16,3 +17,14 @@ def convert(kind: Any, config: Any, **changes: Any) -> Any:
     known = {item.name for item in dataclasses.fields(kind) if item.init}
     values = {item.name: getattr(config, item.name) for item in dataclasses.fields(config) if item.name in known}
     return kind(**{**values, **changes})
+
+
+def read(config: Any, path: str) -> Any:
+    """Returns the value of a dotted field."""
+    return reduce(getattr, path.split("."), config)
+
+
+def write(config: Any, path: str, value: Any) -> None:
+    """Sets a dotted field."""
+    *sections, name = path.split(".")
+    setattr(reduce(getattr, sections, config), name, value)

@@ -15,11 +15,10 @@ from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
-from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.wrapping import wrap, wrapped
+from slurm_ft.train.patches.wrapping import wrap
 
 Prepare = Callable[[dict[str, Any]], None]
 """Runs just before a pass, and may change the arguments of forward_backward_step()."""
@@ -37,6 +36,8 @@ class SplitStep:
         self._train_step = train_step
         self._on_pass: Callable[..., Any] | None = None
         self._batches: list[Any] = []
+        self._results: list[Any] = []  # of all passes of this step
+        self._is_prepared = False
         self._continuing = False
         self._last_clipping: Callable[[], torch.Tensor] | None = None
         self._norm: torch.Tensor | None = None  # of a gradient that is clipped already
@@ -47,8 +48,9 @@ class SplitStep:
                 wrap("split_step", trainer.metrics_processor, "reset")(self._unless_continuing)
 
     def _forward_backward(self, original: Any, **batch: Any) -> Any:
-        self._continuing = False
-        return self._on_pass(original, batch) if self._on_pass else original(**batch)
+        result = self._on_pass(original, batch) if self._on_pass else original(**batch)
+        self._continuing = False  # torchtitan zeroes the gradients before its first pass, or as a part of it
+        return result
 
     def _unless_continuing(self, original: Any, *args: Any, **kwargs: Any) -> None:
         if not self._continuing:
@@ -60,11 +62,12 @@ class SplitStep:
 
     def begin(self) -> None:
         self._batches = []
+        self._results = []
         self._norm = None
 
     def clip(self) -> None:
         """Clips the gradients now, if it knows how. Otherwise `update` does."""
-        if self._last_clipping is not None and upstream.has_stock_clipping(self._trainer):
+        if self._last_clipping is not None:
             self._norm = self._last_clipping()
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None) -> torch.Tensor:
@@ -72,6 +75,7 @@ class SplitStep:
         losses: list[torch.Tensor] = []
         self._continuing = bool(self._batches)
         self._batches = []
+        self._is_prepared = prepare is not None
 
         def record(batch: Any) -> Any:
             self._batches.append(batch)
@@ -81,6 +85,7 @@ class SplitStep:
             if prepare is not None:
                 prepare(batch)
             result = original(**batch)
+            self._results.append(result.detach() if torch.is_tensor(result) else result)
             loss = getattr(result, "loss", result).detach()
             losses.append((loss.to_local() if isinstance(loss, DTensor) else loss).sum())
             if len(losses) == passes or upstream.ALL_PASSES_AT_ONCE:
@@ -101,8 +106,13 @@ class SplitStep:
             metrics.data_loading_times.append(0.0)
         self._continuing = True
         passes = len(batches) // per_pass
-        with wrapped("split_step", dist_utils, "clip_grad_norm_", self._unless_clipped):
-            self._call(iter(batches), passes, lambda *_: upstream.pass_result(self._trainer, next(losses)))
+
+        def skip_pass(*_: Any) -> Any:
+            # `prepare` may have changed what the metrics are divided by.
+            return upstream.pass_result(self._trainer, next(losses), self._results, has_metrics=not self._is_prepared)
+
+        with upstream.around_clipping(self._trainer, self._unless_clipped):
+            self._call(iter(batches), passes, skip_pass)
 
     def _call(self, batches: Iterator[Any], passes: int, on_pass: Callable[..., Any]) -> None:
         trainer = self._trainer

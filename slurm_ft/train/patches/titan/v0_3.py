@@ -1,15 +1,16 @@
-"""The parts of torchtitan 0.3 that differ in 0.4. Functions raise ValueError for a config that they cannot handle."""
+"""The parts of torchtitan 0.3 that differ later. Functions raise ValueError for a config that they cannot handle."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
+from torchtitan.components import checkpoint
 from torchtitan.components import metrics as metrics
-from torchtitan.components.checkpoint import CheckpointManager as CheckpointManager
 from torchtitan.components.checkpoint_utils import canonical_fqn as canonical_fqn
 from torchtitan.components.checkpoint_utils import init_optim_state as init_optim_state
 from torchtitan.components.dataloader import BaseDataLoader as BaseDataLoader
@@ -18,6 +19,7 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optimizer import OptimizersContainer
 from torchtitan.config import ConfigManager
 from torchtitan.distributed import ParallelDims
+from torchtitan.distributed import utils as dist_utils
 from torchtitan.experiments.torchft.config.job_config import FaultTolerantModelSpec
 from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
@@ -29,9 +31,13 @@ from torchtitan.trainer import Trainer as Trainer
 
 from slurm_ft.train.patches.datasets import FILE_FORMATS
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.titan.fields import convert
+from slurm_ft.train.patches.titan.before_0_5 import rope_fields as rope_fields
+from slurm_ft.train.patches.titan.before_0_5 import rope_scaling as rope_scaling
+from slurm_ft.train.patches.titan.before_0_5 import with_own_loggers
+from slurm_ft.train.patches.titan.before_0_5 import wrap_metrics_log as wrap_metrics_log
+from slurm_ft.train.patches.titan.fields import convert, read, write
 from slurm_ft.train.patches.torchtitan import patch_token_buffers
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.wrapping import replace, wrapped
 
 DATA_MESH = "batch"
 GLOBAL_BATCH = "global_batch_size"
@@ -49,6 +55,16 @@ patch_token_buffers()
 
 
 # -- configs
+
+
+def field_name(path: str) -> str:
+    """Returns what this version calls a dotted field of an earlier one."""
+    return path
+
+
+get_field = read
+set_field = write
+"""These take such a name of an earlier version too."""
 
 
 def load_config(function: Callable[..., Any], seq_len: int | None) -> Any:
@@ -268,6 +284,32 @@ class Packer:
         return make_batch(*(torch.tensor(values).view(self._rows, -1) for values in (inputs, positions, labels)))
 
 
+# -- checkpoints and metrics
+
+
+def checkpointed(trainer: Any) -> dict[str, Any]:
+    """Returns the arguments of a CheckpointManager that make it save the trainer's counters and data loader."""
+    return {"dataloader": trainer.dataloader, "states": {"train_state": trainer}}
+
+
+class CheckpointManager(checkpoint.CheckpointManager):  # type: ignore[misc]
+    @dataclasses.dataclass(kw_only=True, slots=True)
+    class Config(checkpoint.CheckpointManager.Config):  # type: ignore[misc]
+        pass
+
+    def load_from(self, path: str) -> None:
+        """Resumes from the checkpoint at `path`, which may be outside the configured directory."""
+        self.dcp_load(self._states_to_load(False), path, from_hf=False, from_quantized=False)
+
+    def is_loading(self, name: str) -> bool:
+        """Returns whether the current call of `dcp_load` is for this parameter or buffer."""
+        return True
+
+
+MetricsProcessor = with_own_loggers(metrics)
+"""Its subclass creates two of the loggers, in `open_tensorboard` and `open_wandb`. The latter may return None."""
+
+
 # -- training
 
 ALL_PASSES_AT_ONCE = False
@@ -276,14 +318,34 @@ TOKEN_COUNTS = ("global_valid_tokens",)
 """Its arguments by which losses are divided. The first element of the first belongs to the main loss."""
 
 
-def pass_result(trainer: Any, loss: Any) -> Any:
-    """Stands in for a call of forward_backward_step() that has this loss."""
+def pass_result(trainer: Any, loss: Any, results: list[Any], has_metrics: bool) -> Any:
+    """Stands in for a call of forward_backward_step() that has this loss, and the work of the calls with `results`.
+
+    `has_metrics` says whether the further metrics of their losses add up to those of the step.
+    """
     return loss
 
 
-def has_stock_clipping(trainer: Any) -> bool:
-    """Returns whether a step clips by one call of clip_grad_norm_(). Another method may keep a state."""
-    return True
+def around_clipping(trainer: Any, wrapper: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Routes the stock clipping through `wrapper(original, ...)`. A config's own may keep a state, and is left out."""
+    return wrapped("stock_clipping", dist_utils, "clip_grad_norm_", wrapper)
+
+
+class ReplayMismatch(RuntimeError):
+    """All ranks raise it if replayed passes differ. `rank` is the first to see that, in its `signature_mismatch`."""
+
+    rank: int
+    signature_mismatch: str | None
+
+
+def replayed_steps(config: Any) -> float:
+    """Returns how many steps torchtitan's `sdc_replayer` checks after a start or a load. 0.3 has none."""
+    return 0
+
+
+def replaying(trainer: Any, is_on: bool) -> contextlib.AbstractContextManager[None]:
+    """Makes the replayer check the next call of forward_backward_step(), or skip it, whatever its own schedule."""
+    return contextlib.nullcontext()
 
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Reads and changes the configs of torchtitan 0.4."""
+"""Reads and changes torchtitan's configs."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from typing import Any
 
 from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import Optim, OptimizersContainer
+from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
 from torchtitan.experiments.torchft.optimizer import TorchFTOptim, TorchFTOptimizersContainer
 from torchtitan.models import llama3
 from torchtitan.models.common.linear import Linear
 from torchtitan.trainer import Trainer
 
+from slurm_ft.train.patches.titan.engine.checkpoint import CheckpointManager
+from slurm_ft.train.patches.titan.engine.data import set_dataset_path
+from slurm_ft.train.patches.titan.engine.fields import get_field
+from slurm_ft.train.patches.titan.engine.release import release
+from slurm_ft.train.patches.titan.engine.trainer import Clipper
 from slurm_ft.train.patches.titan.fields import convert
-from slurm_ft.train.patches.titan.v0_4.checkpoint import CheckpointManager
-from slurm_ft.train.patches.titan.v0_4.data import set_dataset_path
 
+CONTEXT_LENGTH = "training.max_context_length"
 GLOBAL_BATCH = "num_tokens_per_train_step"
 BATCH_UNIT = "tokens"
 ACTIVATION_CHECKPOINT = "activation_remat"
@@ -27,6 +32,7 @@ WITHOUT_GRAPHS = {
     "training.disable_cuda_graphs": True,
     "training.cuda_graph_per_microbatch_group": False,
     "optim.enable_cuda_graph": False,
+    **release.WITHOUT_GRAPHS,
 }
 WITHOUT_GPU = {"training.enable_cpu_offload": False, "model.local_compile_regions": []}
 
@@ -35,7 +41,7 @@ def load_config(function: Callable[..., Any], seq_len: int | None) -> Any:
     if seq_len is not None and "seq_len" in inspect.signature(function).parameters:
         return function(seq_len=seq_len)
     config = function()
-    if isinstance(config, Trainer.Config) and seq_len not in (None, config.training.max_context_length):
+    if isinstance(config, Trainer.Config) and seq_len not in (None, get_field(config, CONTEXT_LENGTH)):
         raise ValueError("the model is built for one length, so --seq-len needs a `seq_len` parameter in the function")
     return config
 
@@ -84,6 +90,8 @@ def replica_sections(config: Any, checkpoint: Callable[[Any], Any]) -> dict[str,
         optim = convert(TorchFTOptim.Config, optim)
     if type(optim.optimizer) is TorchFTOptimizersContainer.Config:
         optim = dataclasses.replace(optim, optimizer=convert(OptimizersContainer.Config, optim.optimizer))
+    if type(optim.gradient_clipper) is GradientClipper.Config:
+        optim = dataclasses.replace(optim, gradient_clipper=Clipper.Config())
     return {"optim": optim, "checkpointer": checkpoint(config.checkpointer or CheckpointManager.Config(enable=False))}
 
 
@@ -92,7 +100,7 @@ def model_config(config: Any) -> Any:
 
 
 def seq_len(config: Any) -> int:
-    return int(config.training.max_context_length)
+    return int(get_field(config, CONTEXT_LENGTH))
 
 
 def chunked_length(config: Any) -> int:
@@ -142,7 +150,6 @@ def check_config(config: Any) -> None:
     loader = config.dataloader
     if config.optim.ema is not None:
         raise ValueError("`titan` neither heals nor saves the averaged weights of optim.ema; set it to None")
-    if tolerance.group_size > 1 and config.sdc_replayer is not None and tolerance.semi_sync_method is None:
-        raise ValueError("sdc_replayer would repeat the all-reduce of --mode per-step; use another mode")
     if tolerance.group_size > 1 and isinstance(loader, GrainDataLoader.Config) and not loader.repeat:
         raise ValueError("its data loader needs dataloader.repeat to shard the data over replicas")
+    release.check_config(config)

@@ -1,4 +1,4 @@
-"""The interface of v0_3.py for torchtitan 0.4. See there for what each name means."""
+"""The interface of v0_3.py for torchtitan 0.4 and later. See there for what each name means."""
 
 # ruff: noqa: F401
 from torchtitan.components.checkpointer.utils import canonical_fqn
@@ -6,10 +6,11 @@ from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.components.optim.utils import init_optim_state
 from torchtitan.observability import metrics
 from torchtitan.observability.logging import init_logger
+from torchtitan.observability.sdc_replayer import SDCReplayMismatch as ReplayMismatch
 
-from slurm_ft.train.patches.titan.v0_4.attention import use_sdpa
-from slurm_ft.train.patches.titan.v0_4.checkpoint import CheckpointManager
-from slurm_ft.train.patches.titan.v0_4.config import (
+from slurm_ft.train.patches.titan.engine.attention import use_sdpa
+from slurm_ft.train.patches.titan.engine.checkpoint import CheckpointManager, checkpointed
+from slurm_ft.train.patches.titan.engine.config import (
     ACTIVATION_CHECKPOINT,
     BATCH_UNIT,
     GLOBAL_BATCH,
@@ -34,7 +35,7 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     unfuse_accumulation,
     validates,
 )
-from slurm_ft.train.patches.titan.v0_4.data import (
+from slurm_ft.train.patches.titan.engine.data import (
     LIMITS_DOCUMENTS,
     LOADER_ARGUMENTS,
     BaseDataLoader,
@@ -50,13 +51,22 @@ from slurm_ft.train.patches.titan.v0_4.data import (
     set_dataset_path,
     subset,
 )
-from slurm_ft.train.patches.titan.v0_4.overrides import parse_overrides
-from slurm_ft.train.patches.titan.v0_4.trainer import (
+from slurm_ft.train.patches.titan.engine.fields import field_name, get_field, set_field
+from slurm_ft.train.patches.titan.engine.overrides import parse_overrides
+from slurm_ft.train.patches.titan.engine.release import release
+from slurm_ft.train.patches.titan.engine.trainer import (
     ALL_PASSES_AT_ONCE,
     DATA_MESH,
     TOKEN_COUNTS,
     Trainer,
+    around_clipping,
     expert_counts,
-    has_stock_clipping,
     pass_result,
+    replayed_steps,
+    replaying,
 )
+
+MetricsProcessor = release.MetricsProcessor
+rope_fields = release.rope_fields
+rope_scaling = release.rope_scaling
+wrap_metrics_log = release.wrap_metrics_log

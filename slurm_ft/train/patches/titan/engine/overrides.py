@@ -1,6 +1,6 @@
-"""Command-line options for the configs of torchtitan 0.4.
+"""Command-line options for torchtitan's configs.
 
-0.4 has no `--section.field VALUE` options. They are parsed here, so that a `titan` command works with both versions.
+Only 0.3 has `--section.field VALUE` options. They are parsed here, so that a `titan` command works with all versions.
 """
 
 from __future__ import annotations
@@ -11,27 +11,33 @@ import difflib
 import types
 import typing
 from collections import deque
+from contextvars import ContextVar
 from typing import Any
 
 from torchtitan.config import ConfigLoader
 
-from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.titan.v0_4.config import microbatches, seq_len, set_batch_size
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.titan.engine.config import CONTEXT_LENGTH, microbatches, seq_len, set_batch_size
+from slurm_ft.train.patches.titan.engine.fields import field_name, set_field
+from slurm_ft.train.patches.titan.engine.release import release
 
 LOADER_OPTIONS = {"override": 1, "output_dir": 1, "resume_step": 1, "comm_backend": 1, "print_config": 0}
 """torchtitan's own options, with their number of values."""
-RENAMED = {
-    "checkpoint.": "checkpointer.",
-    "lr_scheduler.": "optim.lr_scheduler.",
-    "training.max_norm": "optim.max_norm",
-}
 BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree", "context_parallel_degree")
 """Recipes derive the model's sharding from these fields, so a later change would make the two disagree."""
 
+_prepared: ContextVar[Any] = ContextVar("prepared")
+
+
+def prepared_config() -> Any:
+    """The recipe to which torchtitan applies its own options."""
+    return _prepared.get()
+
 
 def parse_overrides(config: Any, arguments: list[str]) -> Any:
-    remaining = deque(arguments)
+    switches = dict(filter(None, map(_as_switch, arguments)))
+    for path in filter(switches.get, switches):  # first, because other options may set the fields of these sections
+        set_field(config, path, True)
+    remaining = deque(argument for argument in arguments if not _as_switch(argument))
     own = []
     changed = {}
     before = microbatches(config)
@@ -45,7 +51,7 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
         path = option[2:].replace("-", "_")
         if path in LOADER_OPTIONS:
             own += [option.replace("_", "-"), *(_take(option, str, remaining) for _ in range(LOADER_OPTIONS[path]))]
-        elif path in ("training.seq_len", "training.max_context_length"):
+        elif path in ("training.seq_len", CONTEXT_LENGTH, field_name(CONTEXT_LENGTH)):
             raise ValueError(f"{option} cannot change the model's length; use --seq-len")
         elif path == "training.global_batch_size":
             config.training.num_tokens_per_train_step = max(_take(option, int, remaining) * seq_len(config), -1)
@@ -57,18 +63,31 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
         sequences = sequences or tokens * before // seq_len(config)  # a pipeline splits the batch, as in 0.3
     if sequences is not None:
         set_batch_size(config, sequences)
+    for path, is_on in switches.items():
+        set_field(config, path, is_on)
     for section in (config.training, *changed.values()):
         dataclasses.replace(section)  # the constructor validates
-    loader = ConfigLoader()
-    with applying("config_parser"):
-        replace("config_parser", loader, "_load_config", lambda *_: config)
-    return loader.load(["--module", "unused", "--config", "unused", *own])
+    _prepared.set(config)
+    return ConfigLoader().load(["--module", __name__, "--config", prepared_config.__name__, *own])
+
+
+def _without_negation(path: str) -> str:
+    """Returns the field that an option such as `--section.no-field` turns off."""
+    section, dot, name = path.rpartition(".")
+    return section + dot + name.removeprefix("no_")
+
+
+def _as_switch(argument: str) -> tuple[str, bool] | None:
+    """Returns the name and the value of a flag that this version has as a section."""
+    path = argument.removeprefix("--").replace("-", "_")
+    flag = _without_negation(path)
+    return (flag, flag == path) if argument.startswith("--") and flag in release.SWITCHES else None
 
 
 def _set_field(config: Any, option: str, path: str, remaining: deque[str]) -> Any:
     """Sets a dotted field from the next argument, or as a flag. Returns its section."""
-    path = next((new + path.removeprefix(old) for old, new in RENAMED.items() if path.startswith(old)), path)
-    *parents, name = path.split(".")
+    positive = _without_negation(path)
+    *parents, name = field_name(positive).split(".")
     section = config
     for parent in parents:
         _field_type(section, parent, option)
@@ -76,10 +95,10 @@ def _set_field(config: Any, option: str, path: str, remaining: deque[str]) -> An
         if not dataclasses.is_dataclass(section):
             raise ValueError(f"{option}: the config has no section {parent}; set it in the config function")
     value: Any
-    if name.startswith("no_") and isinstance(getattr(section, name[3:], None), bool):
-        name = name[3:]
+    if positive != path and isinstance(getattr(section, name, None), bool):
         value = False
     else:
+        name = name if positive == path else f"no_{name}"
         kind = _field_type(section, name, option)
         value = True if kind is bool else _take(option, kind, remaining)
     if name in BUILT_INTO_MODEL and value != getattr(section, name):

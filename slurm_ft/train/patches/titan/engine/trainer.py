@@ -1,8 +1,10 @@
-"""torchtitan 0.4's Trainer with the attributes, hooks and step counter of 0.3."""
+"""torchtitan's Trainer with the attributes, hooks and step counter of 0.3."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -10,11 +12,12 @@ from typing import Any
 from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.trainer import Trainer as StockTrainer
-from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
+from torchtitan.training_engine import TrainingEngine
 
-from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.titan.engine.checkpoint import checkpointed
+from slurm_ft.train.patches.titan.engine.release import release
 from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.wrapping import assign, replace, require
+from slurm_ft.train.patches.wrapping import assign
 
 DATA_MESH = "dp"
 ALL_PASSES_AT_ONCE = True
@@ -28,8 +31,6 @@ class _Engine(TrainingEngine):  # type: ignore[misc]
     def __init__(self, trainer: Trainer, config: Any, **arguments: Any) -> None:
         self.trainer = trainer
         self.step_running = False
-        with applying("titan_interface"):
-            require(super(), "_initialize_checkpointer", "forward_backward")
         super().__init__(config, **arguments)
 
     @property
@@ -43,17 +44,25 @@ class _Engine(TrainingEngine):  # type: ignore[misc]
     def forward_backward(self, **batch: Any) -> Any:
         return self.trainer.forward_backward_step(**batch)
 
-    def _initialize_checkpointer(self, *, sd_adapter: Any, **_: Any) -> None:
-        if self.config.checkpointer.enable:
-            self.checkpointer = self.config.checkpointer.build(
-                dataloader=self.trainer.dataloader,
-                model_parts=self.model_parts,
-                optimizers=self.optim.optimizers,
-                lr_schedulers=self.optim.lr_schedulers,
-                states={"train_state": self.trainer},
-                sd_adapter=sd_adapter,
-                base_folder=self.output_dir,
-            )
+    def initialize(self, *, extra_states: dict[str, Any], **arguments: Any) -> None:
+        section = self.config.checkpointer
+        self.config.checkpointer = section if section.enable else None
+        super().initialize(extra_states=extra_states | checkpointed(self.trainer)["extra_states"], **arguments)
+        self.config.checkpointer = section
+
+
+class Clipper(GradientClipper):  # type: ignore[misc]
+    """Takes the place of the stock clipper, for `around_clipping`."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(GradientClipper.Config):  # type: ignore[misc]
+        pass
+
+    wrapper: Callable[..., Any] | None = None
+
+    def clip_grad_norm_(self, *args: Any, **kwargs: Any) -> Any:
+        original = super().clip_grad_norm_
+        return self.wrapper(original, *args, **kwargs) if self.wrapper else original(*args, **kwargs)
 
 
 def _of_engine(name: str) -> Any:
@@ -96,8 +105,6 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self.optimizers = optim.optimizers
         self.lr_schedulers = optim.lr_schedulers
         self.num_pipeline_parallel_microbatches = self.num_pp_microbatches
-        with applying("titan_interface"):
-            replace("titan_interface", optim, "zero_grad", lambda **_: None)  # see train_step
 
     def engine_cls(self, config: Config, **arguments: Any) -> _Engine:
         self.engine = _Engine(self, config, **arguments)
@@ -116,8 +123,6 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         return TrainingEngine.forward_backward(self.engine, **batch)
 
     def train_step(self, data_iterator: Any) -> None:
-        # Before the passes, as in 0.3, where split_step.py can suppress it.
-        self.optimizers.zero_grad(set_to_none=not self.config.training.cuda_graph_per_microbatch_group)
         metrics = self.metrics_processor
         if metrics.step_last_log is not None:  # torchtitan divides by the steps since then, and steps can repeat
             metrics.step_last_log = min(metrics.step_last_log, self.step - 1)
@@ -137,13 +142,41 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self.engine.step_running = running
 
 
-def pass_result(trainer: Trainer, loss: Any) -> Any:
+def pass_result(trainer: Trainer, loss: Any, results: list[Any], has_metrics: bool) -> Any:
     trainer.engine.loss = loss
-    return ForwardBackwardResult(loss, [])
+    loss_metrics = [group for result in results for group in result.loss_metrics] if has_metrics else []
+    return release.joined_result(loss, loss_metrics, results)
 
 
-def has_stock_clipping(trainer: Trainer) -> bool:
-    return type(trainer.engine.optim.gradient_clipper) is GradientClipper
+@contextlib.contextmanager
+def around_clipping(trainer: Trainer, wrapper: Callable[..., Any]) -> Iterator[None]:
+    clipper = trainer.engine.optim.gradient_clipper
+    if not isinstance(clipper, Clipper):
+        yield
+        return
+    clipper.wrapper = wrapper
+    try:
+        yield
+    finally:
+        clipper.wrapper = None
+
+
+def replayed_steps(config: Any) -> float:
+    section = config.sdc_replayer
+    if section is None:
+        return 0
+    return math.inf if section.num_steps == -1 else int(section.num_steps)
+
+
+@contextlib.contextmanager
+def replaying(trainer: Trainer, is_on: bool) -> Iterator[None]:
+    replayer = trainer.engine.sdc_replayer
+    replayer.reset_schedule()  # it checks the first call after this
+    trainer.engine.sdc_replayer = replayer if is_on else None
+    try:
+        yield
+    finally:
+        trainer.engine.sdc_replayer = replayer
 
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:

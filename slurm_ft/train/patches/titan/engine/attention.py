@@ -1,4 +1,4 @@
-"""An attention kernel for CPUs. All those of torchtitan 0.4 need a GPU to train."""
+"""An attention kernel for CPUs. All those of torchtitan need a GPU to train."""
 
 from __future__ import annotations
 

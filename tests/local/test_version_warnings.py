@@ -65,6 +65,35 @@ def test_titan_names_the_torchtitan_that_fits(run):
     assert "torchtitan 0.4.0 needs torch 2.15" in result.stderr and "torchtitan==0.3.*" in result.stderr
 
 
+NEWER = "torchtitan 0.9.0 is newer than the supported versions (0.3.0 to 0.5.0)"
+TESTED = "`pip install torchtitan==0.3.0`"
+"""For the torch of CI."""
+
+
+def test_a_newer_torchtitan_that_fails_the_check_is_refused_with_its_version(run):
+    install(run, "torchtitan", "0.9.0")
+    result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan")
+    warning, error, hint = result.stderr.splitlines()
+    assert result.returncode == 2
+    assert warning.startswith(f"warning: {NEWER}") and TESTED in warning
+    assert error.startswith(f"error: {NEWER}, and slurm-ft fails with it: ModuleNotFoundError")
+    assert TESTED in hint
+
+
+def test_a_newer_torchtitan_is_not_refused_if_the_job_may_have_another(run):
+    install(run, "torchtitan", "0.9.0")
+    option = f"--env=PYTHONPATH={run.environment['PYTHONPATH']}"
+    result = run.call("submit", "--cluster=local", "--dry-run", option, "--", "titan")
+    assert result.returncode == 0 and f"warning: {NEWER}" in result.stderr
+
+
+def test_a_rank_that_fails_with_a_newer_torchtitan_says_so_first(run):
+    install(run, "torchtitan", "0.9.0")
+    run.start("--replicas=1", "--max-restarts=0", command=("titan",))
+    code, output = run.ended()
+    assert code != 0 and f"{NEWER}, and slurm-ft fails with it: ModuleNotFoundError" in output, output
+
+
 def test_submit_warns_about_a_path_that_titan_may_not_find(run):
     result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan", "--tokenizer-path=no-such-model")
     assert result.returncode == 0 and "'no-such-model' does not exist" in result.stderr

@@ -12,7 +12,7 @@ EXPECTED = (
     r"needs (deepspeed|DeepSpeed)$",
     r"pyslurm is not installed$",
     r"torchtitan 0\.3 parses these options itself$",
-    r"needs torchtitan 0\.4$",
+    r"needs torchtitan 0\.[45]$",
     r"torch 2\.16 has only nccl2$",
     r".* has no --stepmgr$",
     r"no nccl\.h here",

@@ -90,6 +90,23 @@ def test_bad_data_in_one_replica_costs_no_spare():
     assert (world.replica(1).attempt, state.spares, state.bad_hosts) == (2, ("spare1", "node1"), set())
 
 
+def test_mismatches_in_a_replay_count_like_non_finite_gradients():
+    world = training(3, spares=1)
+    sent = []
+    ReportAggregator(1, sent.append, lambda *_: None).handle_packet(
+        0, {"type": "nonfinite", "step": 4, "mismatch": True}
+    )
+    for _ in range(2):
+        world.take(Kind.NONFINITE, 1, rank=0, host="node1", step=4, mismatch=sent[0]["mismatch"])
+    assert "replica 1 on node1 has a non-reproducible gradient at step 4" in EventFormatter().line(world.recorded[-1])
+    notes = report.compute(Ledger(world.recorded)).status.notes
+    assert notes == ("replica 1 on node1 had 2 non-reproducible gradients, the last at step 4",)
+
+    bad_steps(world, 1, (1, 0))
+    assert world.supervisor.state.bad_hosts == {"node1"}
+    assert "had 3 non-finite or non-reproducible gradients" in world.supervisor.state.nonfinite["node1"].description
+
+
 def test_the_ranks_of_a_node_count_once_and_a_retried_step_counts_again():
     sent = []
     aggregator = ReportAggregator(1, sent.append, lambda *_: None)

@@ -172,7 +172,8 @@ class Judge:
 
     def compare_final_model(self, folder):
         assert len(self.syncs) * self.interval == self.steps, f"the run ended after {self.syncs}"
-        expected = plain_llama.unfused(self.shared[-1])
+        weights = self.shared[-1]
+        expected = weights if titan_records.has_fused_weights(folder) else plain_llama.unfused(weights)
         self.compare(titan_records.read_checkpoint(folder, expected), expected, "the final model")
 
 

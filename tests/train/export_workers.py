@@ -246,4 +246,5 @@ def assert_other_versions_work_or_are_named():
 
     moved = stock.data.replace(b"torchtitan.models", b"torchtitan.former")
     assert "torchtitan 0.2.1" in hint(ConfigPickle(moved, {"torchtitan": "0.2.1"}))
-    assert f"torchtitan {'0.4' if titan_workers.HAS_ENGINE else '0.3'}" in hint(ConfigPickle(moved, {}))
+    if not titan_workers.HAS_PRECISION:  # the release that stored no versions did not run a later torchtitan
+        assert f"torchtitan {'0.4' if titan_workers.HAS_ENGINE else '0.3'}" in hint(ConfigPickle(moved, {}))

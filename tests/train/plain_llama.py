@@ -94,7 +94,7 @@ def train_step(weights, optimizer, batches, rate):
 
 
 def unfused(weights):
-    """Returns the weights as in a checkpoint, which has separate matrices for queries, keys and values."""
+    """Returns the weights with separate matrices for queries, keys and values."""
     result = with_separate_gates(weights)
     for name in [name for name in weights if "wqkv" in name]:
         matrices = result.pop(name).unflatten(0, (-1, 3, HEAD_SIZE)).unbind(1)

@@ -115,6 +115,11 @@ def test_full_disk_raises_oserror(in_fork: Any, tmp_path: Path) -> None:
     in_fork(titan_workers.write_to_a_full_disk, tmp_path)
 
 
+def final_writes(run: Run) -> list[Any]:
+    """Leaves out the last state, which is reported ahead of the final model."""
+    return [event for event in run.events(Kind.CHECKPOINT_ENDED) if event.data.get("final")]
+
+
 def start_with_bad_mount(run: Run, fault: str, steps: int, suffixes: str = ".pt .distcp") -> None:
     run.environment.update(MOUNT_FAULT=fault, MOUNT_SUFFIXES=suffixes)
     command = ("titan", "--config=bad_mount_titan:config", f"--steps={steps}", "--sync-steps=3")
@@ -135,7 +140,7 @@ def test_a_peer_saves_for_a_stop_if_a_mount_hangs(run: Run) -> None:
 def test_a_peer_writes_the_final_model_if_a_mount_returns_errors(run: Run) -> None:
     start_with_bad_mount(run, "error", steps=6)
     assert run.ended()[0] == 0
-    results = [(event.replica, "error" in event.data) for event in run.events(Kind.CHECKPOINT_ENDED)]
+    results = [(event.replica, "error" in event.data) for event in final_writes(run)]
     assert results == [(0, True), (1, False)]
     assert not run.events(Kind.RANK_FAILED)
     assert (run.paths.root / "titan/final/step-6/.metadata").exists()
@@ -160,6 +165,6 @@ def test_a_peer_writes_the_final_model_for_a_stop_if_the_export_hangs(run: Run) 
     run.wait_until(lambda: list(run.paths.root.glob("titan/final/.draft*/__1_*")))
     (run.paths.root / "stop").touch()
     run.ended()
-    assert [event.replica for event in run.events(Kind.CHECKPOINT_ENDED) if event.data.get("complete")] == [1]
+    assert [event.replica for event in final_writes(run) if event.data.get("complete")] == [1]
     assert (run.paths.root / "titan/final/step-6/.metadata").exists()
     assert not list(run.paths.root.rglob(".draft*"))

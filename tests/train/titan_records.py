@@ -33,6 +33,11 @@ def read_attempt(folder):
         yield record
 
 
+def has_fused_weights(folder):
+    """torchtitan 0.3 splits them when it saves."""
+    return any("wqkv" in name for name in dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
+
+
 def read_checkpoint(folder, like):
     """Returns those tensors of a distributed checkpoint that `like` names."""
     stored = {name: torch.full_like(tensor, math.nan) for name, tensor in like.items()}

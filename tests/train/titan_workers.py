@@ -17,6 +17,8 @@ from train_workers import send
 _SPEC = importlib.util.find_spec("torchtitan")
 HAS_ENGINE = _SPEC is not None and Path(_SPEC.origin).with_name("training_engine.py").exists()
 """Whether torchtitan is 0.4 or later."""
+HAS_PRECISION = HAS_ENGINE and "PrecisionConfig" in Path(_SPEC.origin).with_name("trainer.py").read_text()
+"""Whether it is 0.5 or later."""
 
 
 def llama():

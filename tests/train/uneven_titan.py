@@ -6,6 +6,7 @@ import time
 
 import narrow_llama
 
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.titan import save_agreement
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -36,5 +37,5 @@ def config():
     trace_after("_after_commit")
     trace_after("_load")
     result = narrow_llama.debugmodel(seq_len=8)
-    result.training.local_batch_size = 1
+    upstream.set_batch_size(result, 1)
     return result

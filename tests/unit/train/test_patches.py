@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import slurm_ft.train
+from slurm_ft.errors import SlurmFTError
 from slurm_ft.train import notices
 from slurm_ft.train.adapters import ADAPTERS
 from slurm_ft.train.patches import observer, registry, status_page, torch, torchft, versions, wrapping
@@ -81,6 +82,28 @@ def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
     for _ in range(2):
         torch.shield_workers(SimpleNamespace(_set_worker_signal_handlers=print))
     assert capsys.readouterr().err.count(f"torch version {version} is untested") == warnings
+
+
+@pytest.mark.parametrize(
+    ("titan", "torch", "tested"),
+    [
+        ("0.6.0", "2.16.0", "0.5.0"),
+        ("0.5.1", "2.15.1+rocm7.2", "0.4.0"),
+        ("0.10.0.dev20270101", "2.13.0", "0.3.0"),
+        ("0.5.0+cu132", "2.16.0", None),
+        ("0.2.2", "2.16.0", None),
+        ("0.0.0+unknown", "2.16.0", None),
+    ],
+)
+def test_a_newer_torchtitan_is_named_with_a_tested_one_that_fits(monkeypatch, titan, torch, tested):
+    monkeypatch.setattr(versions, "find_version", {"torchtitan": titan, "torch": torch}.get)
+    warning = versions.untested_warning("torchtitan", titan)
+    assert ("is newer" in warning) == (f"`pip install torchtitan=={tested}`" in warning) == bool(tested)
+    with pytest.raises(SlurmFTError if tested else TypeError, match=r"^torchtitan \S+ is newer.*: moved|^moved"):
+        with versions.naming_newer_titan():
+            raise TypeError("moved")
+    with pytest.raises(RuntimeError, match=r"^out of memory"), versions.naming_newer_titan():
+        raise RuntimeError("out of memory")
 
 
 def test_nightly_that_shadows_the_release_is_recognized(monkeypatch, tmp_path):

@@ -1,0 +1,156 @@
+"""What differs between the releases of torchtitan: fields, logs, and checkpoints of a part of the model."""
+
+import os
+import re
+import shutil
+
+import pytest
+import replicas
+import titan_workers as workers
+from titan_runs import train
+
+needs_0_4 = pytest.mark.skipif(not workers.HAS_ENGINE, reason="needs torchtitan 0.4")
+needs_0_5 = pytest.mark.skipif(not workers.HAS_PRECISION, reason="needs torchtitan 0.5")
+
+
+def _earlier_options_work():
+    from torchtitan.observability.metrics import TensorBoardLogger, WandBLogger
+
+    def configured(options):
+        return workers._config("--config", "llama3_8b_tiny", *options.split(), replicas=2)
+
+    stock = configured("")
+    assert (stock.profiler.trace.freq, stock.metrics.loggers) == (100, [TensorBoardLogger.Config()])
+    assert configured("--profiler.enable_profiling --metrics.enable_tensorboard").profiler == stock.profiler
+
+    config = configured(
+        "--profiler.profile_freq 7 --profiler.no-enable-profiling --metrics.no-enable-tensorboard "
+        "--metrics.enable_wandb --profiler.memory_snapshot_freq=5 --profiler.enable_memory_snapshot "
+        "--training.mixed_precision_param float32 --precision.reduce_dtype bfloat16"
+    )
+    assert (config.profiler.trace, config.profiler.memory_snapshot.freq) == (None, 5)
+    assert config.metrics.loggers == [WandBLogger.Config()]
+    assert (config.precision.param_dtype, config.precision.reduce_dtype) == ("float32", "bfloat16")
+    assert configured("--profiler.profiler_warmup 9").profiler.trace.warmup == 9
+
+
+@needs_0_5
+def test_the_options_of_earlier_releases_are_translated(in_fork):
+    in_fork(_earlier_options_work)
+
+
+def offloaded_moments():
+    config = workers.llama()
+    config.optim.optimizer.optimizers[0].moment_cpu_offload_fraction = 0.5
+    return config
+
+
+def globally_balanced():
+    from torchtitan.components.data.balancing import GlobalBalancer
+
+    config = workers.llama()
+    config.dataloader.balancer = GlobalBalancer.Config()
+    return config
+
+
+@needs_0_5
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (f"--config {__name__}:offloaded_moments", "moment_cpu_offload_fraction"),
+        (f"--config {__name__}:globally_balanced", "use LocalBalancer"),
+        ("--model.max_context_length 64", "use --seq-len"),
+    ],
+)
+def test_what_replicas_cannot_use_is_refused(in_fork, arguments, message):
+    in_fork(workers.refused, arguments, message)
+
+
+def _export_finds_the_moved_attention():
+    from slurm_ft.train.patches.titan.engine import attention
+    from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
+
+    stored = b"cslurm_ft.train.patches.titan.v0_4.attention\nMaskedAttention\n."
+    for writer in (PYTHON, "3.9"):
+        assert ConfigPickle(stored, {"Python": writer}).load() is attention.MaskedAttention
+
+
+@needs_0_4
+def test_a_model_that_an_earlier_release_has_described_can_be_rebuilt(in_fork):
+    in_fork(_export_finds_the_moved_attention)
+
+
+def _flops_per_token(folder):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    curves = EventAccumulator(str(folder)).Reload()
+    pairs = zip(curves.Scalars("tflops"), curves.Scalars("throughput(tps)"), strict=True)
+    return {flops.step: 1e12 * flops.value / tokens.value for flops, tokens in pairs}
+
+
+@needs_0_5
+def test_the_logged_flops_are_those_of_plain_torchtitan(start_run):
+    options = ("--training.steps", "4", "--metrics.enable_tensorboard", "--metrics.log_freq", "2")
+    options += ("--training.global_batch_size", "4")
+    reference = start_run(1)
+    run = start_run(1)
+    reference.start(workers.plain, "llama", *options, replica=0)
+    assert reference.join() == [0], reference.log(0)
+    train(run, "llama", "--mode", "per-step", *options)
+    [folder] = (reference.folder / "tb").iterdir()
+    expected = _flops_per_token(folder)
+    assert list(expected) == [1, 2, 4]
+    assert _flops_per_token(run.folder / "titan/tb/replica_0") == pytest.approx(expected, rel=1e-4)
+
+
+def lora():
+    """Its checkpoints have only the adapters. The other weights are those of $BASE."""
+    from torchtitan.components.checkpointer import CheckpointManager
+    from torchtitan.config import CallableFunction
+    from torchtitan.config.transform import LoRATransform, apply_transforms
+
+    transform = LoRATransform(rank=2, alpha=4.0, target_modules=["wo"])
+    config = apply_transforms(workers.llama(), [transform])
+    if base := os.environ.get("BASE"):
+        kinds = CallableFunction.Config(fn=transform.param_checkpoint_type)
+        config.checkpointer = CheckpointManager.Config(
+            initial_load_path=base, interval=2, model_param_checkpoint_type_map=kinds
+        )
+    return config
+
+
+def _assert_base_is_kept(trained, base):
+    import torch
+
+    trained = torch.load(trained)
+    for name, weight in torch.load(base).items():
+        assert torch.equal(trained[name], weight), name
+    assert any(weight.any() for name, weight in trained.items() if "lora_b" in name)
+
+
+@needs_0_5
+def test_a_checkpoint_without_the_frozen_weights_resumes_with_them(start_run, in_fork):
+    base = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
+    train(base, "llama", "--mode", "per-step", "--steps", "2", "--seed", "5")
+    run.environment["BASE"] = str(base.folder / "titan/final/step-2")
+    arguments = (f"{__name__}:lora", "--mode", "per-step", "--steps", "4")
+    train(run, *arguments)
+    undisturbed = (run.folder / "weights.0.0").rename(run.folder / "undisturbed")
+    in_fork(_assert_base_is_kept, undisturbed, base.folder / "weights.0.0")
+
+    for options in ((), ("--checkpoint.load_step", "2")):  # by its step, and by its path
+        (run.folder / "titan/finished.json").unlink()
+        shutil.rmtree(run.folder / "titan/checkpoint/step-4")
+        train(run, *arguments, *options)
+        assert "resumed from the checkpoint of step 2" in run.log(0)
+        in_fork(workers.assert_same_weights, run.folder / "weights.0.0", undisturbed)
+
+
+@needs_0_5
+def test_an_export_that_torchtitan_will_refuse_is_refused_before_the_training(start_run):
+    run = start_run(1)
+    run.start(workers.titan, None, f"{__name__}:lora", "--checkpoint.last_save_in_hf", replica=0)
+    assert run.join() != [0]
+    assert re.search("last_save_in_hf does not support models with frozen", run.log(0))
+    assert not [event for event in run.agent.events if event["type"] == "batch"]

@@ -41,10 +41,9 @@ STACKS = {
     "newest": Stack(
         python=(
             "torch===2.16.0",
-            "torchtitan==0.4.0",
-            # The dependencies of torchtitan 0.4 that 0.3 lacks, except NVIDIA's.
+            "torchtitan==0.5.0",
+            # The dependencies of torchtitan 0.5 that 0.3 lacks, except NVIDIA's and attn-gym.
             "array_record==0.10.0",
-            "attn_gym==0.0.17",
             "etils==1.15.0",
             "grain==0.2.18",
             "httpcore2==2.18.4",

@@ -62,6 +62,7 @@ def qwen(flavor="debugmodel", expert_parallel_degree=1):
 
 
 def qwen_moe():
+    titan_workers.allow_uneven_all_to_all()
     return qwen("debugmodel_moe", 2)
 
 

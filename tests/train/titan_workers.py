@@ -87,6 +87,21 @@ def validated():
     return config
 
 
+def allow_uneven_all_to_all():
+    """From torchtitan 0.4 on, experts exchange lists of tensors, whose sizes gloo requires to be equal."""
+    import torch
+
+    def all_to_all(outputs, inputs, group):
+        sizes = [[len(each) for each in tensors] for tensors in (outputs, inputs)]
+        received = torch.cat(outputs)
+        torch.distributed.all_to_all_single(received, torch.cat(inputs), *sizes, group=group)
+        for output, part in zip(outputs, received.split(sizes[0]), strict=True):
+            output.copy_(part)
+
+    if HAS_ENGINE:
+        torch.distributed.all_to_all = all_to_all
+
+
 def moe(expert_parallel_degree=1):
     from slurm_ft.train.config_registry import for_cpu
     from slurm_ft.train.patches.titan import upstream
@@ -111,6 +126,7 @@ def moe(expert_parallel_degree=1):
 
 
 def expert_parallel():
+    allow_uneven_all_to_all()
     return moe(2)
 
 

@@ -280,7 +280,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     )
     job_options = slurm_job.options_of(request)
     check_titan_versions(spec.replica, job_options, request.setup, options["dry_run"])
-    check_titan(spec.replica, spec.replicas, "\n".join(setup))
+    check_titan(spec.replica, spec.replicas, "\n".join(setup), job_options)
     warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))

@@ -227,7 +227,7 @@ def _check_titan_in_script(
     argv = tuple(item for arg in program for item in (passed if arg == "$@" else [arg]))
     nodes = effective.get("nodes_per_replica", 1)
     if nodes and "image" not in effective and all(shlex.quote(arg) == arg for arg in argv):
-        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1, script.text)
+        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1, script.text, script.options)
 
 
 def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:

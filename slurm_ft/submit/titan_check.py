@@ -46,7 +46,9 @@ def _uses_these_packages(replica: ReplicaSpec, sbatch_options: Mapping[str, str]
     return not has_own_packages and prologue.keeps_packages(sbatch_options, commands(shell), shell)
 
 
-def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
+def check_titan(
+    replica: ReplicaSpec, replicas: int, shell: str = "", sbatch_options: Mapping[str, str] | None = None
+) -> None:
     """Raises UsageError if `titan` would refuse its options or its config on these replicas.
 
     A config that cannot be built here only causes a warning: it may need the job's environment or a GPU. So does
@@ -91,7 +93,7 @@ def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
     message, _, hint = error.strip().partition("\nhint: ")
     if result.returncode == EXIT_USAGE:
         raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
-    if newer and message.startswith(newer) and _uses_these_packages(replica, {}, shell):
+    if newer and message.startswith(newer) and _uses_these_packages(replica, sbatch_options or {}, shell):
         raise UsageError(message, hint)
     if result.returncode:
         _warn_unchecked(message.rpartition("\n")[2] or f"exit code {result.returncode}", hint)

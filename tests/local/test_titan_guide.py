@@ -19,7 +19,7 @@ SECTION = PAGE.partition("## A small run on CPUs")[2].partition("\n## ")[0]
 @pytest.mark.compares
 def test_the_exported_model_has_learned_its_text_despite_a_kill(run: Run) -> None:
     commands = SECTION.replace("\\\n", "").replace("runs/small", shlex.quote(str(run.paths.root)))
-    make_data, train, export, generate = re.findall(r"^    (.+)", commands, re.MULTILINE)
+    _install, make_data, train, export, generate = re.findall(r"^    (.+)", commands, re.MULTILINE)
     run.environment |= {"PATH": f"{Path(PYTHON).parent}:{os.environ['PATH']}", "HF_HUB_OFFLINE": "1"}
 
     def shell(command: str) -> str:

@@ -89,9 +89,10 @@ def test_a_newer_torchtitan_is_not_refused_if_the_job_may_have_another(run):
 
 def test_a_rank_that_fails_with_a_newer_torchtitan_says_so_first(run):
     install(run, "torchtitan", "0.9.0")
-    run.start("--replicas=1", "--max-restarts=0", command=("titan",))
+    run.start("--replicas=1", command=("titan",))
     code, output = run.ended()
-    assert code != 0 and f"{NEWER}, and slurm-ft fails with it: ModuleNotFoundError" in output, output
+    assert code != 0
+    assert f"first failure: rank 0 exited with code 1: RuntimeError: {NEWER}, and slurm-ft fails with it" in output
 
 
 def test_submit_warns_about_a_path_that_titan_may_not_find(run):

@@ -32,6 +32,7 @@ def _earlier_options_work():
     assert config.metrics.loggers == [WandBLogger.Config()]
     assert (config.precision.param_dtype, config.precision.reduce_dtype) == ("float32", "bfloat16")
     assert configured("--profiler.profiler_warmup 9").profiler.trace.warmup == 9
+    assert configured("--profiler.memory_snapshot_freq 5").profiler == stock.profiler
 
 
 @needs_0_5
@@ -145,6 +146,54 @@ def test_a_checkpoint_without_the_frozen_weights_resumes_with_them(start_run, in
         train(run, *arguments, *options)
         assert "resumed from the checkpoint of step 2" in run.log(0)
         in_fork(workers.assert_same_weights, run.folder / "weights.0.0", undisturbed)
+
+
+def _assert_frozen_weights_are_equal(trained, initial):
+    import torch
+
+    trained = torch.load(trained)
+    for name, weight in torch.load(initial).items():
+        assert torch.equal(trained[name], weight) != ("lora_" in name), name
+
+
+@needs_0_5
+def test_local_sgd_leaves_frozen_weights_as_they_are(start_run, in_fork):
+    """They have 16 bits, in which the mean of three equal values is rounded."""
+    arguments = (f"{__name__}:lora", "--mode", "local-sgd", "--sync-steps", "2", "--precision.param_dtype", "bfloat16")
+    alone = start_run(1)
+    run = start_run(3, min_replicas=3)
+    train(alone, *arguments, "--steps", "2")
+    train(run, *arguments, "--steps", "4")
+    in_fork(_assert_frozen_weights_are_equal, run.folder / "weights.0.0", alone.folder / "weights.0.0")
+    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.2.0")
+
+
+def _export_keeps_marked_weights(folder):
+    import torch
+    from safetensors.torch import load_file
+
+    from slurm_ft.train.titan import export
+    from slurm_ft.train.titan.description import Description
+
+    build = Description.build
+
+    def build_with_a_precise_norm(described):
+        model, adapter = build(described)
+        model.norm._preserve_dtype_params = ["weight"]
+        return model, adapter
+
+    Description.build = build_with_a_precise_norm
+    export.export(folder / "titan/final/step-1", folder / "model", "bfloat16")
+    tensors = {name: tensor for file in folder.glob("model/*.safetensors") for name, tensor in load_file(file).items()}
+    assert tensors.pop("model.norm.weight").dtype == torch.float32
+    assert {tensor.dtype for tensor in tensors.values()} == {torch.bfloat16}
+
+
+@needs_0_5
+def test_an_export_keeps_the_precision_that_a_module_asks_for(start_run, in_fork):
+    run = start_run(1)
+    train(run, "llama", "--steps", "1")
+    in_fork(_export_keeps_marked_weights, run.folder)
 
 
 @needs_0_5

@@ -35,13 +35,15 @@ def send(kind: str, **fields: Any) -> None:
 
 
 def digest(parts: Any) -> str:
+    import torch
+
     from slurm_ft.train.state.training_state import TrainingState
 
     total = hashlib.sha256()
     for state in TrainingState(parts, []).weights():
         for name, tensor in sorted(state.items()):
             total.update(name.encode())
-            total.update(tensor.contiguous().cpu().numpy().tobytes())
+            total.update(tensor.contiguous().cpu().flatten().view(torch.uint8).numpy().tobytes())
     return total.hexdigest()[:16]
 
 

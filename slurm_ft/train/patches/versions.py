@@ -45,7 +45,14 @@ AT_RISK = {
 MIN_TORCH_FOR_TITAN = {(0, 3): (2, 13), (0, 4): (2, 15), (0, 5): (2, 16)}
 """torchtitan does not declare which torch it needs, so pip cannot check this."""
 
+INTERFACE_ERRORS = (AssertionError, AttributeError, ImportError, LookupError, NameError, TypeError, ValueError)
+"""Without RuntimeError, which stands for a failed GPU or network."""
+
 UNKNOWN = "unknown"
+
+
+class NewerTitanError(SlurmFTError):
+    """slurm-ft has failed with a torchtitan that is newer than the supported ones."""
 
 
 def find_version(package: str) -> str | None:
@@ -125,16 +132,23 @@ def tested_titan_hint() -> str:
     return f"to use a tested one, run `pip install torchtitan=={(fitting or tested)[-1]}`"
 
 
+def _raising_package(failure: Exception) -> str:
+    """Returns the innermost package of the traceback, apart from the standard library."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(failure.__traceback__)]
+    packages = [module.partition(".")[0] for module in modules]
+    return next((each for each in reversed(packages) if each not in sys.stdlib_module_names), "")
+
+
 @contextlib.contextmanager
 def naming_newer_titan() -> Iterator[None]:
-    """Turns the kinds of error that a changed interface causes into one that begins with the unknown version."""
+    """Turns an error that a changed interface may have caused into one that begins with the unknown version."""
     try:
         yield
-    except (AttributeError, ImportError, LookupError, NameError, TypeError) as failure:
-        if newer := newer_titan():
-            traceback.print_exc()
+    except INTERFACE_ERRORS as failure:
+        newer = newer_titan()
+        if newer and _raising_package(failure) in ("slurm_ft", "torchtitan", "torchtitan_recipes"):
             cause = f"{type(failure).__name__}: {failure}".splitlines()[0]
-            raise SlurmFTError(f"{newer}, and slurm-ft fails with it: {cause}", tested_titan_hint()) from failure
+            raise NewerTitanError(f"{newer}, and slurm-ft fails with it: {cause}", tested_titan_hint()) from failure
         raise
 
 

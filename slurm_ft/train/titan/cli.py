@@ -16,7 +16,7 @@ from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
 from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
-from slurm_ft.train.patches.versions import naming_newer_titan, titan_conflict
+from slurm_ft.train.patches.versions import NewerTitanError, naming_newer_titan, titan_conflict
 from slurm_ft.train.titan.options import (
     MODES,
     MissingData,
@@ -256,6 +256,11 @@ def command(rest: tuple[str, ...], **options: Any) -> None:
         if options["check"]:  # inconclusive, since compute nodes may differ: see submit/titan_check.py
             raise SlurmFTError(failure.message, failure.hint) from None
         raise
+    except NewerTitanError as failure:
+        if options["check"]:
+            raise
+        # As an uncaught exception, it has a traceback, and the run reports its text as the cause.
+        raise RuntimeError(f"{failure.message}; {failure.hint}") from failure.__cause__
 
 
 def main(arguments: list[str] | None = None) -> int:

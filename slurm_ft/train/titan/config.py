@@ -25,6 +25,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train import notices
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
+from slurm_ft.train.patches.versions import newer_titan
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.dcp import Checkpointer
@@ -78,6 +79,8 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
     except ImportError as failure:
+        if newer_titan() and str(failure.name).startswith("torchtitan"):
+            raise  # the module has moved, and cli.py names the version
         hint = "install it in the training's environment"
         raise UnavailableHere(f"the config needs a package that is missing: {failure}", hint) from None
     check_outer_mode(options, parsed.fault_tolerance.semi_sync_method)
@@ -88,6 +91,8 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     _check(parsed, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
         _adjust_to_cpu(parsed)
+        if is_model and not _is_given(rest, "training.mixed_precision_param", "training.dtype"):
+            _set(parsed, "training.mixed_precision_param", "float32")  # most CPUs emulate bfloat16, and slowly
     return parsed
 
 
@@ -97,6 +102,12 @@ def _set(config: Any, field: str, value: Any, reason: str = "") -> None:
     if reason and before != value:
         logger.warning("changed %s from %r to %r: %s", upstream.field_name(field), before, value, reason)
     upstream.set_field(config, field, value)
+
+
+def _is_given(rest: tuple[str, ...], *fields: str) -> bool:
+    """Returns whether torchtitan's options set one of these fields."""
+    names = {*fields, *map(upstream.field_name, fields)}
+    return any(name in argument.replace("-", "_") for name in names for argument in rest)
 
 
 def _set_all(config: Any, values: dict[str, Any], reason: str) -> None:
@@ -226,9 +237,8 @@ def _adjust(config: Any, info: RankInfo) -> None:
 def _lift_document_limit(config: Any, rest: tuple[str, ...]) -> None:
     """Recipes size the limit for the documents of C4, and only the fixed shapes of a CUDA graph need one."""
     field = "dataloader.max_num_documents"
-    is_given = any(field in argument.replace("-", "_") for argument in rest)
     limits_own_files = upstream.LIMITS_DOCUMENTS and isinstance(config.dataloader, FileLoader.Config)
-    if limits_own_files and upstream.get_field(config, "training.disable_cuda_graphs") and not is_given:
+    if limits_own_files and upstream.get_field(config, "training.disable_cuda_graphs") and not _is_given(rest, field):
         _set(config, field, None, f"short documents would leave padding; pass --{field} to keep a limit")
 
 

@@ -28,6 +28,7 @@ from safetensors.torch import save_file
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import State, module_buffers
@@ -68,7 +69,7 @@ def export(checkpoint: Path, output: Path, dtype: str | None = None) -> None:
         stack.callback(shutil.rmtree, partial, ignore_errors=True)
         try:
             partial.mkdir(parents=True)
-            _write_weights(_converted(described, checkpoint, save), partial, getattr(torch, dtype))
+            _write_weights(_converted(described, checkpoint, save, getattr(torch, dtype)), partial)
             described.write_assets(partial, dtype)
             durable.flush_tree(partial)
             partial.rename(output)
@@ -119,7 +120,9 @@ def _describe_command(checkpoint: Path) -> Description:
         logging.disable(logging.NOTSET)
 
 
-def _converted(described: Description, checkpoint: Path, save: OpenedSave | None) -> Iterator[State]:
+def _converted(
+    described: Description, checkpoint: Path, save: OpenedSave | None, dtype: torch.dtype
+) -> Iterator[State]:
     """Yields the tensors of each layer, in the names and the layout of transformers."""
     model, adapter = described.build()
     # A save has tied weights under their first name only.
@@ -137,6 +140,7 @@ def _converted(described: Description, checkpoint: Path, save: OpenedSave | None
                 save.fill(tensor, saved_names.get(prefix + name, prefix + name))
             state = layer.state_dict(prefix=prefix)  # its hooks split fused weights
         layer.to_empty(device="meta")
+        state = upstream.cast_for_export(state, dtype, model)
         learned = {name: state[name] for name in state if name in buffers and state[name].any()}
         state = adapter.to_hf(state)
         dropped += [name for name, buffer in learned.items() if id(buffer) not in map(id, state.values())]
@@ -171,13 +175,13 @@ def _load_distributed(state: State, checkpoint: Path) -> State:
     return state
 
 
-def _write_weights(layers: Iterator[State], folder: Path, dtype: torch.dtype) -> None:
+def _write_weights(layers: Iterator[State], folder: Path) -> None:
     files: dict[str, str] = {}
     size = 0
     for number, state in enumerate(filter(None, layers), start=1):
         file = folder / f"model-{number:05}.safetensors"
         for name in state:
-            state[name] = state[name].to(dtype if state[name].is_floating_point() else None).contiguous()
+            state[name] = state[name].contiguous()
         save_file(state, file, metadata={"format": "pt"})
         file.chmod(folder.stat().st_mode & 0o666)  # safetensors ignores the umask
         files |= dict.fromkeys(state, file.name)

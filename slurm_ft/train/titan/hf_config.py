@@ -9,7 +9,6 @@ from typing import Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torchtitan_compat import has_accelerator
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +59,6 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
         raise UsageError(f"{folder} has no weights", "download the model's *.safetensors files too")
     config.hf_assets_path = str(folder)
     upstream.set_field(config, "profiler.enable_profiling", False)
-    if not has_accelerator():  # most CPUs emulate bfloat16, which is many times slower
-        upstream.set_field(config, "training.mixed_precision_param", "float32")
     upstream.start_from(config, str(folder.absolute()))
     return config
 

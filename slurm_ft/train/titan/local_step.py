@@ -53,6 +53,7 @@ class LocalStep:
 
     def _clear(self) -> None:
         self._trainer.optimizers.zero_grad(set_to_none=True)
+        self._split.forget_passes()
         self.loss = torch.zeros((), device=self._trainer.device)
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None = None) -> None:

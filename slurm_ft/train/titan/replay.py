@@ -85,9 +85,7 @@ class Replay:
         self._mismatches += 1
         text = "step %d is rejected: in its replay, rank %d got another %s"
         logger.warning(text, trainer.step, mismatch.rank, mismatch.signature_mismatch)
-        # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
-        is_located = mismatch.signature_mismatch == "loss" and not trainer.parallel_dims.pp_enabled
-        if not is_located or mismatch.rank == trainer.info.rank:
-            report_nonfinite(trainer.step, is_mismatch=True)
+        # All ranks report it. A wrong value spreads through the collectives, so the first rank need not be its origin.
+        report_nonfinite(trainer.step, is_mismatch=True)
         if self._mismatches >= MAX_MISMATCHES:
             raise mismatch

@@ -22,7 +22,7 @@ from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.replicas.local_sgd import retry_failed_syncs
 from slurm_ft.train.state.shards import parameters_of
-from slurm_ft.train.titan.fragments import split
+from slurm_ft.train.titan.fragments import Fragment, split
 from slurm_ft.train.titan.replica import TitanReplica
 
 
@@ -34,10 +34,13 @@ def connect(trainer: TitanReplica) -> Any:
         return contextlib.nullcontext()
     # A split by layer would leave a pipeline stage with empty fragments.
     by_module = None if trainer.parallel_dims.pp_enabled else trainer.config.model_spec.fragment_fn
+    model = parts[0] if len(parts) == 1 else torch.nn.ModuleList(parts)
+    if tolerance.semi_sync_method.lower() == "local_sgd":
+        model = Fragment(model, taken=set())  # frozen weights may have 16 bits, in which their average would drift
     sync = maybe_semi_sync_training(
         tolerance,
         ft_manager=trainer.ft_manager,
-        model=parts[0] if len(parts) == 1 else torch.nn.ModuleList(parts),
+        model=model,
         n_layers=len(getattr(trainer.model_config, "layers", ())),
         optimizer=trainer.optimizers,
         fragment_fn=partial(split, by_module),

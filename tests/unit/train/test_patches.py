@@ -32,7 +32,7 @@ def forget_warnings(monkeypatch):
 
 
 def test_registry_lists_exactly_the_applied_patches():
-    keys = re.findall(r'(?<![.\w])(?:applying|wrap|replace)\("(\w+)"', PATCH_SOURCE)
+    keys = re.findall(r'(?<![.\w])(?:applying|wrap|wrapped|replace)\("(\w+)"', PATCH_SOURCE)
     assert {*keys, *ADAPTERS.values()} == set(registry.PATCHES)
     packages = {patch.package for patch in registry.PATCHES.values()}
     assert packages == {*versions.SUPPORTED_VERSIONS, "python", "numpy", "mpi4py"}
@@ -99,11 +99,18 @@ def test_a_newer_torchtitan_is_named_with_a_tested_one_that_fits(monkeypatch, ti
     monkeypatch.setattr(versions, "find_version", {"torchtitan": titan, "torch": torch}.get)
     warning = versions.untested_warning("torchtitan", titan)
     assert ("is newer" in warning) == (f"`pip install torchtitan=={tested}`" in warning) == bool(tested)
-    with pytest.raises(SlurmFTError if tested else TypeError, match=r"^torchtitan \S+ is newer.*: moved|^moved"):
+
+    def fail_in(module, kind):
         with versions.naming_newer_titan():
-            raise TypeError("moved")
-    with pytest.raises(RuntimeError, match=r"^out of memory"), versions.naming_newer_titan():
-        raise RuntimeError("out of memory")
+            exec("raise kind('moved')", {"__name__": module, "kind": kind})
+
+    expected = (SlurmFTError, r"^torchtitan \S+ is newer.*: moved") if tested else (TypeError, "^moved")
+    with pytest.raises(expected[0], match=expected[1]):
+        fail_in("slurm_ft.train.titan.config", TypeError)
+    with pytest.raises(RuntimeError, match=r"^moved"):
+        fail_in("torchtitan.trainer", RuntimeError)
+    with pytest.raises(KeyError):
+        fail_in("my_config", KeyError)
 
 
 def test_nightly_that_shadows_the_release_is_recognized(monkeypatch, tmp_path):

@@ -42,6 +42,11 @@ def rope_fields(scaling: dict[str, Any] | None) -> dict[str, Any]:
     return {"scaling": "llama"} | {ours: scaling[theirs] for theirs, ours in LLAMA_SCALING.items()}
 
 
+def cast_for_export(state: dict[str, Any], dtype: Any, model: Any) -> dict[str, Any]:
+    """Returns a part of the model's state in the dtypes that torchtitan exports for `export_dtype`."""
+    return {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in state.items()}
+
+
 def with_own_loggers(metrics: Any) -> Any:
     """Returns the MetricsProcessor of the module `metrics`, with loggers from `open_tensorboard` and `open_wandb`."""
 

@@ -62,8 +62,11 @@ class SplitStep:
 
     def begin(self) -> None:
         self._batches = []
-        self._results = []
         self._norm = None
+
+    def forget_passes(self) -> None:
+        """Keeps the metrics of a discarded gradient out of the log."""
+        self._results = []
 
     def clip(self) -> None:
         """Clips the gradients now, if it knows how. Otherwise `update` does."""

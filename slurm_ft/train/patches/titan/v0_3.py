@@ -31,6 +31,7 @@ from torchtitan.trainer import Trainer as Trainer
 
 from slurm_ft.train.patches.datasets import FILE_FORMATS
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.titan.before_0_5 import cast_for_export as cast_for_export
 from slurm_ft.train.patches.titan.before_0_5 import rope_fields as rope_fields
 from slurm_ft.train.patches.titan.before_0_5 import rope_scaling as rope_scaling
 from slurm_ft.train.patches.titan.before_0_5 import with_own_loggers

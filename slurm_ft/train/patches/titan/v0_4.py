@@ -7,6 +7,7 @@ from typing import Any
 from torchtitan.observability import metrics
 from torchtitan.training_engine import ForwardBackwardResult
 
+from slurm_ft.train.patches.titan.before_0_5 import cast_for_export as cast_for_export
 from slurm_ft.train.patches.titan.before_0_5 import rope_fields as rope_fields
 from slurm_ft.train.patches.titan.before_0_5 import rope_scaling as rope_scaling
 from slurm_ft.train.patches.titan.before_0_5 import with_own_loggers

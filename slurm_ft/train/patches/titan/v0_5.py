@@ -1,4 +1,7 @@
-"""What differs in torchtitan 0.5 from the other versions with a training engine. engine/ has the rest."""
+"""What differs in torchtitan 0.5 from the other versions with a training engine. engine/ has the rest.
+
+before_0_5.py and v0_3.py document the names that have no docstring here.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from torchtitan.components.checkpointer import MODEL
+from torchtitan.components.checkpointer.base import export_state_dict
 from torchtitan.components.data.balancing import GlobalBalancer
 from torchtitan.models.common.rope import Llama3ScalingConfig
 from torchtitan.observability import metrics, profiler
@@ -87,6 +91,10 @@ def load_unsaved_weights(checkpointer: Any) -> None:
         path, from_hf = checkpointer._resolve_base()
         is_quantized = from_hf and checkpointer.initial_load_in_hf_quantized
         checkpointer._load_checkpoint({MODEL: frozen}, path, from_hf=from_hf, from_quantized=is_quantized)
+
+
+def cast_for_export(state: dict[str, Any], dtype: Any, model: Any) -> dict[str, Any]:
+    return dict(export_state_dict(state, dtype=dtype, model_parts=[model]))
 
 
 def joined_result(loss: Any, loss_metrics: list[Any], results: list[Any]) -> Any:

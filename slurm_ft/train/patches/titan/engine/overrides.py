@@ -17,7 +17,7 @@ from typing import Any
 from torchtitan.config import ConfigLoader
 
 from slurm_ft.train.patches.titan.engine.config import CONTEXT_LENGTH, microbatches, seq_len, set_batch_size
-from slurm_ft.train.patches.titan.engine.fields import field_name, set_field
+from slurm_ft.train.patches.titan.engine.fields import field_name, get_field, set_field
 from slurm_ft.train.patches.titan.engine.release import release
 
 LOADER_OPTIONS = {"override": 1, "output_dir": 1, "resume_step": 1, "comm_backend": 1, "print_config": 0}
@@ -34,9 +34,7 @@ def prepared_config() -> Any:
 
 
 def parse_overrides(config: Any, arguments: list[str]) -> Any:
-    switches = dict(filter(None, map(_as_switch, arguments)))
-    for path in filter(switches.get, switches):  # first, because other options may set the fields of these sections
-        set_field(config, path, True)
+    switches = _open_sections(config, arguments)
     remaining = deque(argument for argument in arguments if not _as_switch(argument))
     own = []
     changed = {}
@@ -69,6 +67,23 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
         dataclasses.replace(section)  # the constructor validates
     _prepared.set(config)
     return ConfigLoader().load(["--module", __name__, "--config", prepared_config.__name__, *own])
+
+
+def _open_sections(config: Any, arguments: list[str]) -> dict[str, bool]:
+    """Creates the sections that have replaced a flag, if options need them. Returns the flags to set afterward.
+
+    As in 0.4, an option may set a field of a feature that stays off.
+    """
+    switches = dict(filter(None, map(_as_switch, arguments)))
+    paths = [argument.removeprefix("--").partition("=")[0].replace("-", "_") for argument in arguments]
+    renamed = [field_name(path) for path in paths if field_name(path) != path]
+    for flag, (section, _) in release.SWITCHES.items():
+        has_options = any(path.startswith(f"{section}.") for path in renamed)
+        if has_options:
+            switches.setdefault(flag, get_field(config, section) is not None)
+        if has_options or switches.get(flag):
+            set_field(config, flag, True)
+    return switches
 
 
 def _without_negation(path: str) -> str:

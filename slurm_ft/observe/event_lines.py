@@ -307,9 +307,7 @@ class EventFormatter:
             error = self._vote_error(str(data.get("error") or "?"), [event.replica], event.t)
             return error and f"rank {data.get('rank', '?')}: torchft reports {error}"
         if kind is Kind.NONFINITE:
-            node = f"replica {event.replica} on {data.get('host', '?')}"
-            what = "non-reproducible" if data.get("mismatch") else "non-finite"
-            return f"{node} has a {what} gradient at step {data.get('step', '?')}; it is not applied"
+            return self._bad_gradient(event)
         if kind is Kind.QUORUM:
             return self._quorum_change(data)
         if kind is Kind.PROGRESS:
@@ -319,6 +317,16 @@ class EventFormatter:
         if kind is Kind.RUN_ENDED:
             return describe_run_end(data, bool(self._roles))
         return FORMATTERS[kind](data) if kind in FORMATTERS else None
+
+    def _bad_gradient(self, event: Event) -> str:
+        """All nodes of a replica report a mismatch, because any may have caused it. Only the first report is shown."""
+        is_mismatch = bool(event.data.get("mismatch"))
+        replica = self._state.replica_of(event)
+        hosts = replica.hosts if replica and is_mismatch else ()
+        where = " or ".join(hosts) or event.data.get("host", "?")
+        what = "non-reproducible" if is_mismatch else "non-finite"
+        step = event.data.get("step", "?")
+        return f"replica {event.replica} on {where} has a {what} gradient at step {step}; it is not applied"
 
     def _vote_error(self, error: str, replicas: Sequence[int | None], t: float) -> str:
         """Returns what to show of an error that these replicas have had at time `t`.

@@ -107,6 +107,14 @@ def test_mismatches_in_a_replay_count_like_non_finite_gradients():
     assert "had 3 non-finite or non-reproducible gradients" in world.supervisor.state.nonfinite["node1"].description
 
 
+def test_a_mismatch_names_all_nodes_of_its_replica():
+    world = training(2, hosts=2)
+    world.take(Kind.NONFINITE, 1, rank=0, host="node2", step=4, mismatch=True)
+    formatter = EventFormatter()
+    lines = [formatter.line(event) for event in world.recorded]
+    assert "replica 1 on node2 or node3 has a non-reproducible gradient" in lines[-1]
+
+
 def test_the_ranks_of_a_node_count_once_and_a_retried_step_counts_again():
     sent = []
     aggregator = ReportAggregator(1, sent.append, lambda *_: None)

@@ -67,6 +67,37 @@ def test_what_replicas_cannot_use_is_refused(in_fork, arguments, message):
     in_fork(workers.refused, arguments, message)
 
 
+def _own_data_replaces_a_balancing_loader(folder):
+    from slurm_ft.train import notices
+    from slurm_ft.train.titan.own_data.loader import FileLoader
+
+    warnings = {}
+    notices.forward_warnings(warnings.__setitem__)
+    for name in ("train", "val"):
+        (folder / f"{name}.jsonl").write_text('{"text": "words"}\n')
+    config = workers._config("--config", f"{__name__}:globally_balanced", "--dataset-path", str(folder), replicas=2)
+    assert isinstance(config.dataloader, FileLoader.Config)
+    assert [file.name for file in config.dataloader.data_files()] == ["train.jsonl"]
+    assert "ignores dataloader.balancer" in warnings["packing_extras"]
+
+
+@needs_0_5
+def test_own_data_keeps_its_splits_if_the_config_has_a_balancer(in_fork, tmp_path):
+    in_fork(_own_data_replaces_a_balancing_loader, tmp_path)
+
+
+def _lora_gets_the_attention_for_cpus():
+    from slurm_ft.train.patches.titan.engine.attention import MaskedAttention
+
+    model = workers._config("--config", "llama3_debugmodel_lora", "--seq-len", "16").model
+    assert {type(layer.attention.inner_attention) for layer in model.layers} == {MaskedAttention.Config}
+
+
+@needs_0_4
+def test_the_stock_recipe_for_lora_runs_on_a_cpu(in_fork):
+    in_fork(_lora_gets_the_attention_for_cpus)
+
+
 def _export_finds_the_moved_attention():
     from slurm_ft.train.patches.titan.engine import attention
     from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle

@@ -59,6 +59,9 @@ class Description(NamedTuple):
 
     def build(self) -> tuple[torch.nn.Module, Any]:
         """Returns the whole model on the meta device, and torchtitan's adapter to the Hugging Face format."""
+        if not self.model.data:
+            hint = "its log has the cause, in a warning about `slurm-ft export`. Models with LoRA cannot be exported"
+            raise UsageError("the run could not store a description of its model", hint)
         try:
             config, adapter = self.model.load()
             if adapter is None:

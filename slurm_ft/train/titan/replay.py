@@ -88,4 +88,5 @@ class Replay:
         # All ranks report it. A wrong value spreads through the collectives, so the first rank need not be its origin.
         report_nonfinite(trainer.step, is_mismatch=True)
         if self._mismatches >= MAX_MISMATCHES:
+            logger.error("the mismatches continue: if all replicas have them, a kernel is not deterministic")
             raise mismatch

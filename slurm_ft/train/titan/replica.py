@@ -116,6 +116,8 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         self.step_offset = 0
         self.heals_seen = 0
         self.steps_to_replay = upstream.replayed_steps(config)
+        # torchtitan calls get_lr() to load a schedule. catch_warnings() in each step would make all warnings repeat.
+        warnings.filterwarnings("ignore", "To get the last learning rate", UserWarning)
         self._build(config)
 
     def _build(self, config: Any) -> None:
@@ -238,9 +240,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         return 1 if self.sync is None else SyncView(self.sync).interval
 
     def set_schedules(self, step: int) -> None:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # torch warns about get_lr() outside step()
-            self.lr_schedulers.load_state_dict({"last_epoch": step})
+        self.lr_schedulers.load_state_dict({"last_epoch": step})
         for schedule in self.lr_schedulers:
             for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):
                 group["lr"] = rate

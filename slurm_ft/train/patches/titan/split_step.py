@@ -97,6 +97,7 @@ class SplitStep:
 
         with contextlib.suppress(_PassesDone):
             self._call(map(record, batches), passes, run_pass)
+        assert losses, "train_step() has not called forward_backward_step()"
         return torch.stack(losses).sum()
 
     def update(self, loss: torch.Tensor, sample: Any) -> None:

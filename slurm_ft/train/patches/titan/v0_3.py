@@ -218,6 +218,11 @@ def reads_plain_text(loader: Any, split: str) -> bool:
     return loader.dataset in ("c4", "c4_test")
 
 
+def packing_extras(loader: Any) -> list[str]:
+    """Returns the fields that such a loader config sets, and that a Packer ignores."""
+    return []
+
+
 def chat_function(loader: Any) -> Callable[[Any], Any] | None:
     """Returns what makes messages of a record, if the loader config reads chats through `datasets`."""
     return loader.sample_processor if type(loader) is ChatDataLoader.Config else None

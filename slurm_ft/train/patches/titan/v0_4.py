@@ -24,8 +24,8 @@ def check_config(config: Any) -> None:
     pass
 
 
-def rearranges_batches(loader: Any) -> bool:
-    return False
+def packing_extras(loader: Any) -> list[str]:
+    return []
 
 
 def load_unsaved_weights(checkpointer: Any) -> None:

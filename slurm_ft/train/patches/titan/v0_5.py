@@ -59,9 +59,9 @@ def check_config(config: Any) -> None:
         raise ValueError("`titan` reopens the loaders of single ranks, so GlobalBalancer would hang; use LocalBalancer")
 
 
-def rearranges_batches(loader: Any) -> bool:
-    """Returns whether a GrainDataLoader config does more than packing, so that no other loader can replace it."""
-    return loader.balancer is not None or loader.per_sample_pad_multiple != 1
+def packing_extras(loader: Any) -> list[str]:
+    defaults = {"balancer": None, "per_sample_pad_multiple": 1}
+    return [name for name, default in defaults.items() if getattr(loader, name, default) != default]
 
 
 def rope_scaling(rope: Any) -> dict[str, Any] | None:

@@ -84,6 +84,8 @@ def use_files(config: Any, path: str, column: str | None, seed: int | None, is_t
 
 def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> None:
     splits = files.find(Path(path), column)
+    if extras := upstream.packing_extras(config.dataloader):
+        warn("packing_extras", f"the loader for --dataset-path ignores dataloader.{' and '.join(extras)}")
     config.dataloader = _file_loader(config.dataloader, path, column, "train")
     used = splits.train
     unused = splits.unused

@@ -68,6 +68,7 @@ from slurm_ft.train.patches.titan.engine.trainer import (
 
 MetricsProcessor = release.MetricsProcessor
 cast_for_export = release.cast_for_export
+packing_extras = release.packing_extras
 rope_fields = release.rope_fields
 rope_scaling = release.rope_scaling
 wrap_metrics_log = release.wrap_metrics_log

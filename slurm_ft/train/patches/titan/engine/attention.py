@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torchtitan.models.common.attention import FlexInnerAttention, InnerAttention, VarlenInnerAttention
 
-from slurm_ft.train.patches.titan.fields import convert
+from slurm_ft.train.patches.titan.fields import component_class, convert
 
 
 class MaskedAttention(InnerAttention):  # type: ignore[misc]
@@ -48,7 +48,8 @@ def use_sdpa(model: Any) -> str:
     kinds = FlexInnerAttention.Config, VarlenInnerAttention.Config
     kernels = list(model.traverse(kinds))
     for path, kernel, attention, name in kernels:
-        if type(kernel) not in kinds or not kernel.is_full_attention:
+        is_stock = component_class(kernel) in (FlexInnerAttention, VarlenInnerAttention)  # LoRA subclasses the config
+        if not is_stock or not kernel.is_full_attention:
             raise ValueError(f"the attention in {path} needs a GPU")
         setattr(attention, name, convert(MaskedAttention.Config, kernel))
     return "SDPA" if kernels else ""

@@ -21,7 +21,6 @@ from torchtitan.components.data.text_datasets import DATASETS
 from torchtitan.components.data.types import DatasetBuildContext, TokenizedTrainingMicrobatch
 
 from slurm_ft.train.patches.datasets import FILE_FORMATS
-from slurm_ft.train.patches.titan.engine.release import release
 
 LOADER_ARGUMENTS: dict[str, Any] = {}
 LIMITS_DOCUMENTS = True
@@ -71,7 +70,6 @@ def reads_plain_text(loader: Any, split: str) -> bool:
         type(loader) is GrainDataLoader.Config
         and type(loader.dataset) is ConcatThenSplitPackingConfig
         and type(loader.collator) is TextCollator.Config
-        and not release.rearranges_batches(loader)
     )
     dataset = _packed(loader)
     if not is_stock or not hasattr(dataset, "source"):

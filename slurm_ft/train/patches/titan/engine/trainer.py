@@ -17,11 +17,15 @@ from torchtitan.training_engine import TrainingEngine
 from slurm_ft.train.patches.titan.engine.checkpoint import checkpointed
 from slurm_ft.train.patches.titan.engine.release import release
 from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.wrapping import assign
+from slurm_ft.train.patches.wrapping import assign, require
 
 DATA_MESH = "dp"
 ALL_PASSES_AT_ONCE = True
 TOKEN_COUNTS = ("global_loss_token_counts", "global_routing_token_counts")
+
+# At the import, so that the check before the queue finds a version that would bypass our overrides.
+require(TrainingEngine, "forward_backward", "initialize")
+require(StockTrainer, "engine_cls", "microbatch_generator", "train_step")
 
 
 class _Engine(TrainingEngine):  # type: ignore[misc]

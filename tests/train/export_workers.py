@@ -20,8 +20,10 @@ def make_model(folder, tied):
 
     from slurm_ft.train.config_registry import ASSETS
 
+    is_0_4 = titan_workers.HAS_ENGINE and not titan_workers.HAS_PRECISION
+    width = 24 if is_0_4 else 22  # that release cannot shard a feed-forward layer unevenly
     config = transformers.LlamaConfig(
-        vocab_size=2050, hidden_size=32, intermediate_size=22, num_hidden_layers=2, num_attention_heads=4,
+        vocab_size=2050, hidden_size=32, intermediate_size=width, num_hidden_layers=2, num_attention_heads=4,
         num_key_value_heads=2, max_position_embeddings=CONTEXT_LENGTH, rope_parameters=dict(ROPE), rms_norm_eps=1e-2,
         tie_word_embeddings=tied, initializer_range=0.3,
     )  # fmt: skip

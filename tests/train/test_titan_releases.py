@@ -112,6 +112,26 @@ def test_a_model_that_an_earlier_release_has_described_can_be_rebuilt(in_fork):
     in_fork(_export_finds_the_moved_attention)
 
 
+def _another_release_is_named(folder):
+    from slurm_ft.train import notices
+    from slurm_ft.train.patches.versions import find_version
+    from slurm_ft.train.titan import description
+    from slurm_ft.train.titan.config_pickle import ConfigPickle
+
+    warnings = {}
+    notices.forward_warnings(warnings.__setitem__)
+    for version in (find_version("torchtitan"), "0.2.2"):
+        assert "other_torchtitan" not in warnings
+        described = description.Description({}, ConfigPickle(b"", {"torchtitan": version}), "float32")
+        (folder / description.FILE).write_bytes(described.to_bytes())
+        description.warn_of_other_torchtitan(str(folder))
+    assert "`pip install torchtitan==0.2.2`" in warnings["other_torchtitan"]
+
+
+def test_a_resume_with_another_release_gets_a_warning(in_fork, tmp_path):
+    in_fork(_another_release_is_named, tmp_path)
+
+
 def _flops_per_token(folder):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.versions import find_version
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.config_pickle import ConfigPickle
 from slurm_ft.train.titan.save_reader import OpenedSave, RankFile, is_save, unreadable
@@ -101,6 +103,17 @@ def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
     except Exception as failure:  # a user's config can contain anything, and must still train
         logger.warning("`slurm-ft export` will not work, because the model cannot be described: %r", failure)
     return Description(assets, model, config.checkpoint.export_dtype)
+
+
+def warn_of_other_torchtitan(resumed: str) -> None:
+    """Warns if the run's last checkpoint is from another release, whose parameters and data positions may differ."""
+    with contextlib.suppress(UsageError, OSError):  # its loader reports that
+        described = stored(Path(resumed))
+        writer = described.model.versions.get("torchtitan", "") if described else ""
+        installed = str(find_version("torchtitan"))
+        if writer and writer.split(".")[:2] != installed.split(".")[:2]:
+            text = f"this run began with torchtitan {writer}, so {installed} may be unable to continue it"
+            warn("other_torchtitan", f"{text}; if so, run `pip install torchtitan=={writer}`")
 
 
 def stored(folder: Path, save: OpenedSave | None = None) -> Description | None:

@@ -112,6 +112,8 @@ class TitanStorage:
 
     def _describe(self) -> description.Description:
         last = last_save(self._info.run)
+        if last and last.path:
+            description.warn_of_other_torchtitan(last.path)
         return description.describe(self._trainer.config, self._trainer.tokenizer, last.path if last else "")
 
     # -- resume

@@ -68,17 +68,17 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     A replica that took part in the last sync step exits by itself, and a checkpoint that is being written is awaited. A
     replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
     `agent_timeout`, unless it may have to write a result, and can get a quorum for the steps that it lacks. A first
-    attempt without a commit gets `finish_grace`.
+    attempt without a commit gets `finish_grace`. Both count from when a replica last left the training.
     """
     if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
         return ""
     if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
         return PEERS_FINISHED
 
-    ago = now - state.first_done
     if holders.final_model_for(replica, state):
         limit = max(policy.outage_timeout, policy.finish_grace)
-        return "" if ago < limit else f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit"
+        is_overdue = now - state.first_done >= limit
+        return f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit" if is_overdue else ""
     if results.has_loaded_final_model(replica, state):
         return ""
 
@@ -94,6 +94,8 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     if has_final_weights or (may_write_result and has_quorum):
         return ""
 
+    # Replicas may train on after the first has finished, and any of them may overtake the report of this one's commit.
+    ago = now - max(state.first_done, state.last_departure)
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
     is_still_healing = replica.attempt > 1 and not is_near_end
     # The peer's exit can overtake the report of a commit, and even that of the heal before it.

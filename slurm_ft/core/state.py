@@ -455,6 +455,7 @@ class RunState:
         stop_reason: The reason code of that stop.
         uses_torchft: A torchft quorum has formed, so all replicas train one model.
         first_done: When the first replica finished.
+        last_departure: When a replica last finished, or shut its torchft Managers down.
         ended: The exit code, once the run has ended.
         lost: Nodes that were replaced or are awaited. A node that returns becomes a spare.
         unhealthy: Maps each node that failed its health check to the error.
@@ -541,6 +542,7 @@ class RunState:
     is_requeued: bool = False
     min_replica_size: int = 1
     returns_results: bool = False
+    last_departure: float = 0.0
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""

@@ -315,6 +315,8 @@ def _track_completion(state: RunState, replica: Replica, event: Event) -> RunSta
         return replace(state, left=state.left | {replica.id})
     if replica.serving_ranks:
         state = replace(state, returns_results=True)
+    if replica.state is State.FINISHED:
+        state = replace(state, last_departure=event.t)
     if state.first_done is None and replica.state in (State.FINISHED, State.DONE):
         writers = frozenset(other.id for other in state.replicas if other.writing)
         return replace(state, first_done=event.t, late_writers=writers)
@@ -325,6 +327,8 @@ def _membership(state: RunState, replica: Replica, event: Event) -> RunState:
     has_left = event.kind is Kind.MEMBER_LEFT
     if has_left != replica.has_left and event.data.get("attempt") == replica.attempt:
         state = state.with_replica(replace(replica, has_left=has_left))
+        if has_left:
+            state = replace(state, last_departure=event.t)
     if size := get_int(event.data, "min_replica_size"):
         state = replace(state, min_replica_size=size)
     if not has_left and replica.state is State.RUNNING:

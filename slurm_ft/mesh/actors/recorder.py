@@ -203,7 +203,7 @@ class MeshRecorder:
         self._events.flush_commits()
         replica = self._replica(number)
         replica = replace(replica, attempt=replica.attempt - self._earlier_attempts.get(number, 0))
-        state = replace(self._events.state, first_done=0.0, uses_torchft=True)
+        state = replace(self._events.state, first_done=0.0, last_departure=0.0, uses_torchft=True)
         return why_left_behind(seconds, replica, state, self._mesh.policy)
 
     def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str:

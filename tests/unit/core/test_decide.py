@@ -391,6 +391,18 @@ def test_grace_period_after_a_peer_has_finished(
     assert bool(actions) is ended
 
 
+@pytest.mark.parametrize("departure", [K.RANK_DONE, K.MEMBER_LEFT])
+@pytest.mark.parametrize(("passed", "ended"), [(9.0, False), (11.0, True)])
+def test_grace_period_begins_anew_when_the_last_partner_leaves(departure: Kind, passed: float, ended: bool) -> None:
+    first = replace(in_state(S.TRAINING), committed=98, failure=None)  # the report of its last commit is in flight
+    partner = replace(first, id=1, hosts=("b",), committed=99)
+    finished = replace(in_state(S.DONE), id=2, committed=99)
+    state = RunState((first, partner, finished), uses_torchft=True, first_done=200.0)
+    state = observe(state, Event(300.0, departure, 1, {"attempt": 3, "rank": 0}))
+    actions, _ = decide(300.0 + passed, state, Policy(min_replicas=2))
+    assert any(action.replica == 0 for action in actions if isinstance(action, EndStep)) is ended
+
+
 Update = tuple[Kind, dict[str, Any]]
 COMMITTED: Update = (K.COMMIT, {"attempt": 3, "step": 99, "committed": True})
 WRITES: Update = (K.PHASE, {"attempt": 3, "phase": "checkpoint"})

@@ -8,7 +8,7 @@ from typing import Any
 from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.core import notes, phases
+from slurm_ft.core import notes, phases, root_cause
 from slurm_ft.core.commits import Commits, expand_commits
 from slurm_ft.core.divergence import resume_source
 from slurm_ft.core.events import Event, Kind
@@ -220,6 +220,8 @@ class TrainingTracker:
         self.sample(replica, last=True)
         data = protocol.payload(report)
         if report["type"] == "rank_failed" and self._is_current(replica, report["attempt"]):
+            if root_cause.follows_own_stop(self._supervisor.state.replicas[replica], data):
+                return
             data["train_step"] = self._step_of_attempt(replica)
         self._supervisor.record(Kind(report["type"]), replica, **data)
 

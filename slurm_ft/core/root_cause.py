@@ -13,8 +13,9 @@ within STOP_WINDOW.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import Any
 
 from slurm_ft.core import known_errors
 from slurm_ft.core.events import Event, Kind
@@ -190,3 +191,9 @@ def _superseded(known: Failure, cause: Failure) -> Failure:
 def may_follow_stop(failure: Failure) -> bool:
     """Returns whether the failure looks like an effect of scancel, a preemption or the time limit."""
     return not failure.lost_node and (bool(failure.symptom) or failure.category in TERMINATIONS)
+
+
+def follows_own_stop(replica: Replica, report: Mapping[str, Any]) -> bool:
+    """Returns whether a rank has only lost a sibling that we have stopped, which reaches the nodes one by one."""
+    has_failed = replica.failure is not None and replica.failure.attempt == replica.attempt
+    return replica.state is State.ENDING and not has_failed and bool(known_errors.lost_contact(report))

@@ -161,6 +161,13 @@ def test_replica_0_that_heals_in_the_last_step_is_not_stopped_before_its_report(
     assert training.code == 0
 
 
+def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
+    training = play(10200870, without_faults(10200870, draw(10200870)))
+    (stopped,) = (attempt for attempt in training.judge.attempts.values() if attempt.replica == 2)
+    assert sorted(process.code for process in stopped.processes) == [-15, 1]
+    assert not training.cluster.events(Kind.RANK_FAILED)
+
+
 def test_stop_does_not_wait_for_the_state_of_a_dead_replica():
     assert play(9500205, with_bad_mount(9500205, draw(9500205))).code == 75
 

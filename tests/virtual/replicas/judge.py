@@ -9,6 +9,7 @@ from slurm_ft.core.results import NO_RESULT
 from slurm_ft.core.run_end import FIRST_UNFINISHED
 from slurm_ft.core.transitions import EXIT_SIGTERM
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from tests.virtual.kernel import UNIX_TIME
 from tests.virtual.replicas import exemptions
 from tests.virtual.replicas.history import UNTRAINED, Attempt
 
@@ -148,11 +149,16 @@ class Judge:
             return
         for attempt in self.attempts.values():
             has_trained = bool(attempt.committed_at)  # the peers may finish during a joiner's transfer
-            has_crashed = any(process.code == 1 for process in attempt.processes)
+            has_crashed = any(process.code == 1 for process in attempt.processes) and not self._was_stopped(attempt)
             was_struck = not self._killed.isdisjoint(attempt.processes)
             was_struck = was_struck or exemptions.has_hung(self, attempt)
             is_planned = self.training.script.export_fails and attempt.replica == 0
             assert not (has_trained and has_crashed) or was_struck or is_planned, f"{attempt} crashes without a fault"
+
+    def _was_stopped(self, attempt):
+        """Returns whether it was stopped after the training. A rank may notice its sibling's SIGTERM before its own."""
+        stops = self.cluster.events(Kind.STEP_ENDING, attempt.replica, reason_code="peers_finished")
+        return any(stop.t - UNIX_TIME <= attempt.ended_at for stop in stops)
 
     def _check_healthy_run(self, code):
         """Pauses and slow copies restart no replica. Within the promised limits, they cost no heal and no batch."""

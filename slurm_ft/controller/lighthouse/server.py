@@ -91,12 +91,12 @@ def _read(log: Follower, estimate: JoinTimeout, placeholders: Placeholders) -> N
 
 
 def _exit_when_outdated(
-    read_log: Callable[[], None], estimate: JoinTimeout, join_timeout: float, address_file: Path
+    read_log: Callable[[], None], estimate: JoinTimeout, join_timeout: float, address_file: Path, address: str
 ) -> None:
     """Terminates this process when the join timeout no longer fits or must begin anew, or the minimum quorum changes.
 
     A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
-    connections wait for it.
+    connections wait for it. The address of another head's Lighthouse must stay, because nothing would publish it again.
     """
     requests = estimate.lowered, estimate.regroups
     provisional = estimate.provisional
@@ -106,7 +106,8 @@ def _exit_when_outdated(
             read_log()
             too_long = provisional and estimate.is_too_long(join_timeout)
             if too_long or estimate.is_too_short(join_timeout) or (estimate.lowered, estimate.regroups) != requests:
-                linked_files.write(address_file, "")
+                if linked_files.read(address_file).strip() == address:
+                    linked_files.write(address_file, "")
                 break
     if (estimate.lowered, estimate.regroups) == requests:
         why = f"its join timeout of {join_timeout:.0f} s is too {'long' if too_long else 'short'}"
@@ -176,7 +177,7 @@ def main() -> None:
     threading.Thread(target=placeholders.run, args=(client.heartbeat,), daemon=True).start()
     # Only now may agents connect: an earlier request could get a quorum ID that was used before.
     linked_files.write(options.address_file, f"{address}\n")
-    args = read_log, estimate, join_timeout, options.address_file
+    args = read_log, estimate, join_timeout, options.address_file, address
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
     signal.sigwait({signal.SIGTERM, signal.SIGINT})
     server.shutdown()

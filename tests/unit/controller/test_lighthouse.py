@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,19 @@ def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.Mo
     monkeypatch.setattr("sys.path", [str(tmp_path)])
     monkeypatch.delitem(__import__("sys").modules, "torchft", raising=False)
     assert lighthouse.extension_path() is None
+
+
+@pytest.mark.parametrize(("published", "left"), [("http://own:1\n", ""), ("http://new:1\n", "http://new:1\n")])
+def test_outdated_lighthouse_clears_only_its_own_address(monkeypatch, tmp_path, published, left):
+    signals = []
+    monkeypatch.setattr(lighthouse, "POLL_INTERVAL", 0.0)
+    monkeypatch.setattr(lighthouse.os, "kill", lambda pid, signum: signals.append(signum))
+    address_file = tmp_path / "lighthouse"
+    address_file.write_text(published)
+    estimate = JoinTimeout(5.0, 480.0, between=True)
+    lighthouse._exit_when_outdated(lambda: None, estimate, 5.0, address_file, "http://own:1")
+    assert address_file.read_text() == left
+    assert signals == [signal.SIGTERM]
 
 
 MINIMUM = 5.0

@@ -68,7 +68,7 @@ class Lighthouse:
         by_address[self.address] = self
         write_atomic(options.address_file, self.address)
         self._send_heartbeats(placeholders)
-        server._exit_when_outdated(read_log, estimate, self._join_timeout, options.address_file)
+        server._exit_when_outdated(read_log, estimate, self._join_timeout, options.address_file, self.address)
 
     def _send_heartbeats(self, placeholders):
         """Stands in for the thread of `Placeholders.run`, whose wakeups would cost real time."""

@@ -58,7 +58,9 @@ def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
     if state.writes.final_ids or not has_gone:
         return False
     sender = state.replicas[proposal.sender]
-    has_missed_last_step = holder.committed == proposal.step
+    members = (state.replicas[number] for number in {proposal.sender, *proposal.quorum})
+    has_other_history = any(results.is_overruled(member, state) for member in members)
+    has_missed_last_step = holder.committed == proposal.step and not has_other_history
     # A holder that has only left may be about to save the result, which a longer second history would overwrite.
     return has_missed_last_step or (holder.has_finished and _may_train_again(sender, state))
 
@@ -95,7 +97,7 @@ def outdated_for_good(state: RunState) -> set[int]:
     behind = [replica for replica in state.replicas if replica.sync_steps < final_steps]
     if state.writes.final_ids:
         return {replica.id for replica in behind}
-    far_behind = (replica for replica in behind if replica.sync_steps + 1 < final_steps)
+    far_behind = (each for each in behind if each.sync_steps + 1 < final_steps or results.is_overruled(each, state))
     return {replica.id for replica in far_behind if not _may_train_again(replica, state)}
 
 

@@ -32,10 +32,21 @@ def has_loaded_final_model(replica: Replica, state: RunState) -> bool:
 
 
 def missed_steps(replica: Replica, state: RunState) -> int:
-    """Returns how many sync steps the replica is behind the finished replicas, or 0 if it has committed none."""
+    """Returns how many of the finished replicas' sync steps the replica lacks, or 0 if it has committed none."""
     if replica.committed is None or has_loaded_final_model(replica, state):
         return 0
-    return finished_step(state) - replica.committed
+    return finished_step(state) - replica.committed + is_overruled(replica, state)
+
+
+def is_overruled(replica: Replica, state: RunState) -> bool:
+    """Returns whether a peer that is one sync step ahead has got there from another result than this replica's.
+
+    An all-reduce may finish in only some members, so that the others repeat the step in a later quorum.
+    """
+    if replica.committed is None or replica.last_quorum is None:
+        return False
+    ahead = (peer for peer in state.replicas if peer.committed == replica.committed + 1)
+    return any(peer.parent_quorum not in (None, replica.last_quorum) for peer in ahead)
 
 
 def exists(state: RunState) -> bool:

@@ -218,6 +218,8 @@ class Replica:
         repeated_steps: How many of its peers' last sync steps this attempt was allowed to train again.
         earlier_error: The error of the earlier attempt that had trained furthest before its program failed.
         has_health_check: Whether its agents run a health check before each restart.
+        last_quorum: The ID of the quorum in which it made the commit `committed`, if known.
+        parent_quorum: The same for the sync step before that, if this attempt has committed it.
     """
 
     id: int
@@ -271,6 +273,8 @@ class Replica:
     repeated_steps: int = 0
     earlier_error: ScriptError | None = None
     has_health_check: bool = False
+    last_quorum: int | None = None
+    parent_quorum: int | None = None
 
     @property
     def ranks(self) -> int:

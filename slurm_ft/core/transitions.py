@@ -191,7 +191,7 @@ def _commits(state: RunState, event: Event) -> RunState:
         train_step = batch.train[1] if batch.train else None
         for number in numbers:
             if number < len(replicas):
-                replicas[number] = _with_commit(replicas[number], batch.last, train_step)
+                replicas[number] = _with_commits(replicas[number], batch.first, batch.last, batch.quorum_id, train_step)
     return _after_commits(replace(state, replicas=tuple(replicas)), committers)
 
 
@@ -340,17 +340,26 @@ def _voted(replica: Replica, event: Event) -> Replica:
     replica = _with_training_step(replica, event.data.get("train_step"))
     step = event.data.get("step")
     if event.data.get("committed") and isinstance(step, int):
-        return _with_commit(replica, step, None)
+        return _with_commits(replica, step, step, get_int(event.data, "quorum_id"), None)
     return replica
 
 
-def _with_commit(replica: Replica, step: int, train_step: int | None) -> Replica:
-    """Returns the replica after it has committed this sync step."""
+def _with_commits(replica: Replica, first: int, last: int, quorum: int | None, train_step: int | None) -> Replica:
+    """Returns the replica after it has committed the sync steps from `first` to `last` in one quorum."""
     phases = replica.phases
-    has_advanced = replica.committed is not None and step > replica.committed
+    has_advanced = replica.committed is not None and last > replica.committed
     if has_advanced and replica.writing:  # it trains again, so its checkpoint is finished
         phases = dict.fromkeys(phases, TRAIN)
-    return fast_replace(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases, loaded=None)
+    quorum_before = replica.last_quorum if replica.committed == first - 1 else None
+    return fast_replace(
+        replica,
+        committed=last,
+        last_quorum=quorum,
+        parent_quorum=quorum if first < last else quorum_before,
+        furthest=_furthest(replica, train_step),
+        phases=phases,
+        loaded=None,
+    )
 
 
 def _with_training_step(replica: Replica, step: object) -> Replica:

@@ -7,6 +7,8 @@ import pytest
 from slurm_ft.core.checkpoints import SHARED, Index, Writes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.holders import Proposal, final_model_for, has_missed_checkpoint, newer_holders, outdated_for_good
+from slurm_ft.core.run_end import why_left_behind
+from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, FinalModel, Replica, RunState, SavedState, State
 from slurm_ft.core.transitions import observe
 
@@ -38,6 +40,26 @@ def test_a_replica_may_roll_back_ahead_of_its_peer():
 @pytest.mark.parametrize(("writes", "refused"), [(Writes(), False), (FINAL_MODEL, True)])
 def test_the_last_step_is_repeated_only_if_the_holders_have_left_no_model(writes, refused):
     assert is_refused({"committed": 5, "state": State.DONE}, {"committed": 4}, 5, True, writes=writes) is refused
+
+
+@pytest.mark.parametrize(
+    ("peer_quorums", "peer_has_saved", "is_outdated"),
+    [((2, 2), True, False), ((2, 3), True, False), ((3, 3), True, True), ((3, 4), True, True), ((3, 3), False, False)],
+)
+def test_a_replica_with_another_result_of_the_step_before_does_not_repeat_the_last_one(
+    peer_quorums, peer_has_saved, is_outdated
+):
+    late = Replica(0, ("node",), state=State.TRAINING)
+    state = RunState((late, replace(late, id=1)), uses_torchft=True, first_done=0.0)
+    for replica, step, quorum_id in [(1, 4, peer_quorums[0]), (1, 5, peer_quorums[1]), (0, 4, 2)]:
+        state = observe(
+            state, Event(0.0, Kind.COMMIT, replica, {"step": step, "committed": True, "quorum_id": quorum_id})
+        )
+    state = state.with_replica(replace(state.replicas[1], state=State.DONE, has_saved_weights=peer_has_saved))
+
+    assert bool(newer_holders(Proposal(0, 5, frozenset({0}), True, False), [0, 1], state)) is is_outdated
+    assert bool(outdated_for_good(state)) is is_outdated
+    assert bool(why_left_behind(100.0, state.replicas[0], state, Policy())) is is_outdated
 
 
 @pytest.mark.parametrize("has_left", [False, True])

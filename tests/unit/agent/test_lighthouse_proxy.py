@@ -71,6 +71,27 @@ def test_proxy_follows_the_lighthouse_at_a_fixed_address(tmp_path: Path) -> None
     run(scenario())
 
 
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_answer_of_a_lighthouse_that_has_exited_since_is_delivered(tmp_path: Path, is_reset: bool) -> None:
+    """Otherwise a planned restart would give a quorum to only some members. An unread heartbeat causes a reset."""
+
+    async def scenario(listener: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        proxy = LighthouseProxy(tmp_path / "lighthouse")
+        asked = asyncio.ensure_future(ask(await proxy.start(), "ab"))
+        connection, _ = await loop.sock_accept(listener)
+        with connection:
+            await loop.sock_recv(connection, 1 if is_reset else 100)
+            connection.send(b"quorum\n")
+        assert await asked == ["quorum"]
+        await proxy.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        (tmp_path / "lighthouse").write_text(f"http://127.0.0.1:{listener.getsockname()[1]}")
+        run(scenario(listener))
+
+
 def test_muted_proxy_holds_back_all_but_the_status_page(tmp_path: Path) -> None:
     async def scenario() -> None:
         file = tmp_path / "lighthouse"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -156,10 +157,15 @@ class Connection:
         elif self._question and not self._is_registered:
             self._is_registered = True
             self.lighthouse.register(Request(self, *self._question, now))
-        self.lighthouse.tick()
+        if self.lighthouse.process.alive:
+            self.lighthouse.tick()
 
     def _has_route(self, lighthouse):
         return self._network.connects(self._process.host, lighthouse.process.host)
+
+    def _has_exited_in_order(self, lighthouse):
+        """A kill may also come between the answers of one quorum, so the model lets it drop those in flight."""
+        return lighthouse.process.code == -signal.SIGTERM and not self._connection.cancelled()
 
     def _connect(self):
         """Returns whether data flows. A connection to a dead node stays open until the proxy drops it."""
@@ -168,6 +174,8 @@ class Connection:
             return False
         old = self.lighthouse
         if old and (self._connection.cancelled() or (self._has_route(old) and not old.process.alive)):
+            if self._in_flight and self._has_exited_in_order(old):
+                return True  # TCP and the proxy deliver what was sent before the end of the stream
             del proxy._tasks[self._connection]
             self.lighthouse = self._in_flight = None
             self._is_registered = False

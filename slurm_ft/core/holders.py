@@ -86,6 +86,12 @@ def may_finish_alone(replica: Replica, state: RunState) -> bool:
     return is_writer and _lacks_result(state)
 
 
+def may_join_first(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica may train with a replica 0 that finishes after its peers."""
+    first = state.replicas[0]
+    return first.state in RANKS_RUN and may_finish_alone(first, state) and _may_train_again(replica, state)
+
+
 def has_finished(replica: Replica, state: RunState) -> bool:
     """A replica that exits during a stop counts as stopped, also if it has reached the final save."""
     return replica.has_finished or (replica.id in state.left and bool(state.writes.final_writer))

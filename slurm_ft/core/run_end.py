@@ -67,8 +67,8 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
 
     A replica that took part in the last sync step exits by itself, and a checkpoint that is being written is awaited. A
     replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
-    `agent_timeout`, unless it may have to write a result, and can get a quorum for the steps that it lacks. A first
-    attempt without a commit gets `finish_grace`. Both count from when a replica last left the training.
+    `agent_timeout`, unless it may have to write a result or complete the writer's quorum, and enough replicas remain. A
+    first attempt without a commit gets `finish_grace`. Both count from when a replica last left the training.
     """
     if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
         return ""
@@ -90,8 +90,9 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     may_repeat_last_step = is_near_end and (replica.id == 0 or not replica.phases) and not state.writes.final_ids
     may_write_result = may_repeat_last_step or holders.may_finish_alone(replica, state)
     members = sum(not state.replicas[number].has_left for number in state.running)
-    has_quorum = members >= state.required_replicas(policy.min_replicas)
-    if has_final_weights or (may_write_result and has_quorum):
+    required = state.required_replicas(policy.min_replicas)
+    is_needed_by_writer = required > 1 and holders.may_join_first(replica, state)
+    if has_final_weights or ((may_write_result or is_needed_by_writer) and members >= required):
         return ""
 
     # Replicas may train on after the first has finished, and any of them may overtake the report of this one's commit.

@@ -168,6 +168,16 @@ def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
     assert not training.cluster.events(Kind.RANK_FAILED)
 
 
+def test_late_starters_finish_together_if_the_quorum_needs_both():
+    training = play(10300326, without_faults(10300326, draw(10300326)))
+    assert "own_writer_repeats" in training.judge.exempted
+    assert training.code == 0
+
+
+def test_planned_restart_of_the_lighthouse_during_a_quorum_costs_nothing():
+    assert play(10000584, without_faults(10000584, draw(10000584))).code == 0
+
+
 def test_stop_does_not_wait_for_the_state_of_a_dead_replica():
     assert play(9500205, with_bad_mount(9500205, draw(9500205))).code == 75
 

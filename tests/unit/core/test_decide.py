@@ -403,6 +403,19 @@ def test_grace_period_begins_anew_when_the_last_partner_leaves(departure: Kind, 
     assert any(action.replica == 0 for action in actions if isinstance(action, EndStep)) is ended
 
 
+@pytest.mark.parametrize(
+    ("min_replicas", "peer_has_saved", "stopped"), [(2, False, []), (1, False, [1]), (2, True, [0, 1])]
+)
+def test_late_starter_stays_while_replica_0_needs_it_for_a_result(
+    min_replicas: int, peer_has_saved: bool, stopped: list[int]
+) -> None:
+    first = replace(in_state(S.TRAINING), since=201.0, committed=50, failure=None)
+    finished = replace(in_state(S.DONE), id=2, committed=99, has_saved_weights=peer_has_saved)
+    state = RunState((first, replace(first, id=1), finished), uses_torchft=True, first_done=200.0)
+    actions, _ = decide(300.0, state, Policy(min_replicas=min_replicas))
+    assert [action.replica for action in actions if isinstance(action, EndStep)] == stopped
+
+
 Update = tuple[Kind, dict[str, Any]]
 COMMITTED: Update = (K.COMMIT, {"attempt": 3, "step": 99, "committed": True})
 WRITES: Update = (K.PHASE, {"attempt": 3, "phase": "checkpoint"})

@@ -50,6 +50,7 @@ PATCHED_BY_RANKS = (
     (ManagerBase.__base__, "start_quorum"),
     (process_group, "create_store_client"),
     (process_group, "context_timeout"),
+    (process_group.ProcessGroupWrapper, "parent"),
     (torchft.ProcessGroupGloo, "_create_pg"),
     (torchft.ProcessGroupNCCL, "_create_pg"),
     (torchft.ProcessGroupNCCL, "abort"),

@@ -204,7 +204,7 @@ class HangDetector:
 
     def restore_step_time(self, replica: int, seconds: float) -> None:
         """Uses an agent's median time between progress reports if this controller has not measured any."""
-        if seconds and replica in self._reporting and not self._step_times[replica].steps:
+        if seconds and replica in self._reporting and not self._step_times[replica].usual:
             self._step_times[replica].steps.extend([seconds] * 3)  # outweighs the first, partial interval
 
     def _advance(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:

@@ -342,3 +342,18 @@ def test_joining_replica_hangs_unless_it_waits_for_its_peers(seconds, waits, hun
     assert [
         number for number, *_ in detector.find(replace(state, uses_torchft=True), progress, seconds, seconds)
     ] == hung
+
+
+@pytest.mark.parametrize("resent_reports", [0, 1])
+def test_new_controller_takes_the_step_time_from_the_agents(resent_reports: int) -> None:
+    replicas = tuple(Replica(number, ("node",), state=State.TRAINING, committed=8) for number in range(2))
+    state = RunState(replicas, uses_torchft=True)
+    detector = HangDetector(hang_after=30.0, min_replicas=1)
+    for replica in replicas:
+        detector.adopted(replica.id, 0.0)
+        if resent_reports:
+            detector.moved(replica.id, 1.0)
+        detector.restore_step_time(replica.id, 2.0)
+    detector.waits(1, 0, 1)
+    assert not list(detector.find(state, RunProgress(), 39.0, 39.0))
+    assert [number for number, _, _ in detector.find(state, RunProgress(), 42.0, 42.0)] == [0]

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator
+from typing import Any
 
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
@@ -79,7 +80,7 @@ class Replay:
         for parameter, gradient in earlier.items():
             parameter.grad = gradient if parameter.grad is None else gradient.add_(parameter.grad)
 
-    def _on_mismatch(self, mismatch: upstream.ReplayMismatch) -> None:
+    def _on_mismatch(self, mismatch: Any) -> None:
         trainer = self._trainer
         self.has_mismatch = True
         self._mismatches += 1

@@ -73,7 +73,7 @@ REVIEWED = {
     "train/state/rank_state.py": (5, KEPT),
     "train/state/tensor_bytes.py": (2, UTILITY),
     "train/state/training_state.py": (2, KEPT),
-    "train/titan/config_pickle.py": (2, FILE),
+    "train/titan/config_pickle.py": (1, FILE),
     "train/titan/data.py": (6, POSITION),
     "train/titan/dcp.py": (2, FILE),
     "train/titan/export.py": (1, FILE),

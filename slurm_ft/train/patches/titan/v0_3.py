@@ -340,9 +340,6 @@ def around_clipping(trainer: Any, wrapper: Callable[..., Any]) -> contextlib.Abs
 class ReplayMismatch(RuntimeError):
     """All ranks raise it if replayed passes differ. `rank` is the first to see that, in its `signature_mismatch`."""
 
-    rank: int
-    signature_mismatch: str | None
-
 
 def replayed_steps(config: Any) -> float:
     """Returns how many steps torchtitan's `sdc_replayer` checks after a start or a load. 0.3 has none."""

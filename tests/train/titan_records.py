@@ -35,7 +35,8 @@ def read_attempt(folder):
 
 def has_fused_weights(folder):
     """torchtitan 0.3 splits them when it saves."""
-    return any("wqkv" in name for name in dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
+    names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
+    return "layers.0.attention.qkv_linear.wqkv.weight" in names
 
 
 def read_checkpoint(folder, like):

@@ -10,10 +10,11 @@ import yaml
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "slurm_ft"
 ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+INDEX = (ROOT / "CODE_INDEX.md").read_text(encoding="utf-8")
 
 
-def section(title):
-    return ARCHITECTURE.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+def section(page, title):
+    return page.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
 def paths(text):
@@ -21,7 +22,7 @@ def paths(text):
 
 
 def test_every_named_path_exists():
-    named = set(paths(ARCHITECTURE.partition("\n## Dependencies\n")[0])) - {"slurm_ft/"}
+    named = set(paths(ARCHITECTURE + INDEX.partition("\n## Dependencies\n")[0])) - {"slurm_ft/"}
     assert "train/recovery/resume.py" in named
     assert [path for path in sorted(named) if not (PACKAGE / path).exists()] == []
 
@@ -35,13 +36,13 @@ def test_tables_list_every_package_in_the_order_of_the_layers(prefix):
         f"{prefix}{name}/" for name in re.findall(r"\w+", " ".join(layers)) if (PACKAGE / prefix / name).is_dir()
     ]
 
-    first_cells = re.findall(r"^\|([^|]*)\|", section("Source layout"), re.MULTILINE)
+    first_cells = re.findall(r"^\|([^|]*)\|", section(INDEX, "Source layout"), re.MULTILINE)
     listed = [path for path in paths(" ".join(first_cells)) if re.fullmatch(rf"{prefix}\w+/", path)]
     assert listed == packages
 
 
 def test_each_step_of_the_tour_names_what_is_in_its_file():
-    tour = section("One failure, from the rank to its heal")
+    tour = section(ARCHITECTURE, "One failure, from the rank to its heal")
     steps = re.findall(r"^\d+\. `(\S+)`: (.*(?:\n +.*)*)", tour, re.MULTILINE)
     assert steps
     assert [path for path, _ in steps] == paths(tour)

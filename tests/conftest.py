@@ -1,4 +1,4 @@
-"""Settings that all tests share. Helpers are in `tests.waiting` and `tests.world`."""
+"""Settings that all tests share. Shared helpers are in `tests.support`."""
 
 import hashlib
 import os
@@ -7,29 +7,29 @@ import hypothesis
 import pytest
 
 pytest_plugins = [
-    "tests.plugins.tiers",
-    "tests.plugins.diagnostics",
-    "tests.plugins.long_tier",
-    "tests.plugins.reruns",
-    "tests.plugins.runner",
-    "tests.plugins.seeds",
-    "tests.plugins.skips",
-    "tests.plugins.warm",
-    "tests.same_training.plugin",
+    "tests.support.plugins.tiers",
+    "tests.support.plugins.diagnostics",
+    "tests.support.plugins.long_tier",
+    "tests.support.plugins.reruns",
+    "tests.support.plugins.runner",
+    "tests.support.plugins.seeds",
+    "tests.support.plugins.skips",
+    "tests.support.plugins.warm",
+    "tests.processes.same_training.plugin",
 ]
 
 # pytest shows the values in a failed assertion of a shared module only if the module is listed here.
 pytest.register_assert_rewrite(
-    "tests.cluster.jobs",
-    "tests.cluster.ledger",
-    "tests.cluster.preemptible_job",
-    "tests.cluster.user_folder",
-    "tests.cuda.rig",
-    "tests.frameworks.in_process",
-    "tests.frameworks.interruptions",
-    "tests.frameworks.recipe_runs",
-    "tests.mesh.manual_examples",
-    "tests.native.lost_peers",
+    "tests.clusters.slurm.jobs",
+    "tests.clusters.slurm.ledger",
+    "tests.clusters.slurm.preemptible_job",
+    "tests.clusters.slurm.user_folder",
+    "tests.gpus.cuda.rig",
+    "tests.processes.frameworks.in_process",
+    "tests.processes.frameworks.interruptions",
+    "tests.processes.frameworks.recipe_runs",
+    "tests.processes.mesh.manual_examples",
+    "tests.gpus.native.lost_peers",
     "tests.unit.keeper.nodes",
     "tests.unit.keeper.storing_cluster",
     "tests.unit.mesh.fake_workers",
@@ -63,4 +63,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--slurm-root", default="", metavar="DIR", help="run the cluster tests on the Slurm in DIR/bin and DIR/sbin"
     )
-    parser.addoption("--cuda-stack", default="", help="the versions for tests/cuda, from cuda_rig/packages.py")
+    parser.addoption("--cuda-stack", default="", help="the versions for tests/gpus/cuda, from cuda_rig/packages.py")

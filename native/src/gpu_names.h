@@ -1,5 +1,5 @@
 // Names that torch.utils.hipify does not translate. An entry is harmless if a later hipify translates the name.
-// tests/native/test_hipify.py checks this list against the generated HIP sources.
+// tests/gpus/native/test_hipify.py checks this list against the generated HIP sources.
 #pragma once
 
 #ifdef USE_ROCM

@@ -1,4 +1,4 @@
-// Calls the C API with random arguments. tests/native runs it under sanitizers to detect crashes and leaks.
+// Calls the C API with random arguments. tests/gpus/native runs it under sanitizers to detect crashes and leaks.
 //
 //   fuzz SEED ROUNDS
 // Pointers are valid or null, since no library can check others; everything else may be anything.

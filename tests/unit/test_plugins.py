@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.plugins.tiers import TESTS
-from tests.processes import lives
-from tests.waiting import STARTUP, wait_until
+from tests.support.plugins.tiers import TESTS
+from tests.support.processes import lives
+from tests.support.waiting import STARTUP, wait_until
 
 PLUGINS = ("tiers", "diagnostics", "long_tier", "reruns", "runner", "seeds", "skips")
 PRELUDE = """
 import os, signal, sys, pytest
 from pathlib import Path
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 def note(word):
     with open("notes", "a") as notes:
@@ -36,13 +36,13 @@ class Suite:
     def __init__(self, root):
         self.root = root
         self.tests = root / "tests"
-        shutil.copytree(TESTS / "plugins", self.tests / "plugins")
+        shutil.copytree(TESTS / "support/plugins", self.tests / "support/plugins")
         shutil.copy(TESTS.parent / "pyproject.toml", root)
-        for name in ("__init__.py", "waiting.py"):
-            shutil.copy(TESTS / name, self.tests)
+        for name in ("__init__.py", "support/__init__.py", "support/waiting.py"):
+            shutil.copy(TESTS / name, self.tests / name)
         for name in ("failing_seeds.tsv", "long_runs.tsv"):
             (self.tests / name).write_text("header\n")
-        plugins = [f"tests.plugins.{name}" for name in PLUGINS]
+        plugins = [f"tests.support.plugins.{name}" for name in PLUGINS]
         (self.tests / "conftest.py").write_text(f"pytest_plugins = {plugins}")
         self.set_lists()
 
@@ -56,7 +56,7 @@ class Suite:
 
     def add(self, name, source):
         file = self.tests / name
-        file.parent.mkdir(exist_ok=True)
+        file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(PRELUDE + textwrap.dedent(source))
 
     def start(self, *arguments):
@@ -101,10 +101,10 @@ def suite(tmp_path):
 def test_tier_imports_and_runs_only_its_tests_with_unit_tests_first(suite, tier, expected):
     suite.add("unit/test_cheap.py", "def test_it(): note('cheap')")
     suite.add("unit/test_slow.py", "note('import-slow')\ndef test_it(): note('slow')")
-    suite.add("local/test_main.py", "def test_it(): note('main')")
-    suite.add("local/test_other.py", "note('import-other')\ndef test_it(): note('other')")
+    suite.add("processes/local/test_main.py", "def test_it(): note('main')")
+    suite.add("processes/local/test_other.py", "note('import-other')\ndef test_it(): note('other')")
     suite.add(
-        "local/test_kill.py",
+        "processes/local/test_kill.py",
         """
         @pytest.mark.parametrize("name", [*"abc", pytest.param("d", marks=pytest.mark.long)])
         def test_it(name): note(name)
@@ -112,8 +112,8 @@ def test_tier_imports_and_runs_only_its_tests_with_unit_tests_first(suite, tier,
     )
     suite.set_lists(
         omitted=["unit/test_slow.py"],
-        quick=["local/test_kill.py::test_it[a]"],
-        gate=["local/test_main.py", "local/test_kill.py::test_it[b]"],
+        quick=["processes/local/test_kill.py::test_it[a]"],
+        gate=["processes/local/test_main.py", "processes/local/test_kill.py::test_it[b]"],
     )
 
     suite.run(f"--tier={tier}")
@@ -121,7 +121,9 @@ def test_tier_imports_and_runs_only_its_tests_with_unit_tests_first(suite, tier,
     assert suite.notes() == expected.split()
 
 
-@pytest.mark.parametrize("entry", ["test_gone.py", "waiting.py", "test_it.py::test_kill", "test_it.py::test_long"])
+@pytest.mark.parametrize(
+    "entry", ["test_gone.py", "support/waiting.py", "test_it.py::test_kill", "test_it.py::test_long"]
+)
 def test_entry_that_selects_nothing_is_refused(suite, entry):
     suite.add("test_it.py", "def test_kill_twice(): pass\n@pytest.mark.long\ndef test_long(): pass")
     suite.set_lists(gate=[entry])
@@ -130,7 +132,7 @@ def test_entry_that_selects_nothing_is_refused(suite, entry):
 
 def test_failed_unit_test_is_not_rerun_and_stops_the_process_tests(suite):
     suite.add("unit/test_unit.py", "def test_it(): assert not is_first_try('unit')")
-    suite.add("local/test_run.py", "def test_it(): note('run')")
+    suite.add("processes/local/test_run.py", "def test_it(): note('run')")
 
     assert "the process tests did not run" in suite.run(code=1)
     assert suite.notes() == ["unit"]
@@ -213,7 +215,7 @@ def test_teardown_that_hangs_after_a_failure_is_ended_and_hides_nothing(suite):
 
 def test_failures_of_subtests_and_shared_fixtures_count(suite):
     suite.add(
-        "train/test_parts.py",
+        "processes/train/test_parts.py",
         """
         def test_it(subtests):
             with subtests.test():
@@ -221,7 +223,7 @@ def test_failures_of_subtests_and_shared_fixtures_count(suite):
         """,
     )
     suite.add(
-        "local/test_leak.py",
+        "processes/local/test_leak.py",
         """
         @pytest.fixture(scope="module")
         def leaks():
@@ -236,8 +238,8 @@ def test_failures_of_subtests_and_shared_fixtures_count(suite):
 
     output = suite.run(code=1)
 
-    assert "FAILED tests/train/test_parts.py::test_it" in output
-    assert "ERROR tests/local/test_leak.py::test_innocent" in output
+    assert "FAILED tests/processes/train/test_parts.py::test_it" in output
+    assert "ERROR tests/processes/local/test_leak.py::test_innocent" in output
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -269,7 +271,7 @@ def test_interrupt_tears_down_the_fixtures_and_ends_the_processes_of_a_worker(su
 @pytest.mark.parametrize(("names", "code", "result"), [("abc", 0, "3 passed"), ("abcd", 1, "1 failed, 3 passed")])
 def test_up_to_three_tests_are_rerun_alone_and_shown_with_their_first_logs(suite, names, code, result):
     suite.add(
-        "local/test_it.py",
+        "processes/local/test_it.py",
         f"""
         @pytest.mark.parametrize("name", list("{names}"))
         def test_it(name, tmp_path):
@@ -286,14 +288,14 @@ def test_up_to_three_tests_are_rerun_alone_and_shown_with_their_first_logs(suite
     assert result in output
     assert suite.notes() == [*names, *"abc"]
     for name in "abc":
-        assert f"FLAKY tests/local/test_it.py::test_it[{name}]" in output
+        assert f"FLAKY tests/processes/local/test_it.py::test_it[{name}]" in output
         assert f"first log of {name}" in output
     assert (suite.root / "tmp/reruns.txt").read_text().count("FLAKY") == 3
 
 
 @pytest.mark.parametrize("second_try", ["assert False", "pytest.skip('no Slurm')"])
 def test_rerun_must_pass(suite, second_try):
-    suite.add("local/test_it.py", f"def test_it(): assert not is_first_try('it'); {second_try}")
+    suite.add("processes/local/test_it.py", f"def test_it(): assert not is_first_try('it'); {second_try}")
     output = suite.run(code=1)
     assert suite.notes() == ["it", "it"]
     assert "FLAKY" not in output
@@ -302,7 +304,7 @@ def test_rerun_must_pass(suite, second_try):
 @pytest.mark.parametrize(("folder", "marks"), [("local", "pytest.mark.compares"), ("train", "[]")])
 def test_comparison_is_rerun_only_after_a_timeout(suite, folder, marks):
     suite.add(
-        f"{folder}/test_it.py",
+        f"processes/{folder}/test_it.py",
         f"""
         pytestmark = {marks}
 

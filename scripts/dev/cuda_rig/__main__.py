@@ -14,12 +14,12 @@ from guest_tools import ROOT
 from cuda_rig import builds, findings, machine, packages
 
 PARTS = {
-    "rig": "tests/cuda/test_rig.py",
-    "forks": "tests/cuda/test_forks.py",
-    "survivors": "tests/cuda/test_survivors.py",
-    "titan": "tests/cuda/test_titan.py",
-    "programs": "tests/cuda/test_programs.py",
-    "check": "tests/cuda/test_training_check.py",
+    "rig": "tests/gpus/cuda/test_rig.py",
+    "forks": "tests/gpus/cuda/test_forks.py",
+    "survivors": "tests/gpus/cuda/test_survivors.py",
+    "titan": "tests/gpus/cuda/test_titan.py",
+    "programs": "tests/gpus/cuda/test_programs.py",
+    "check": "tests/gpus/cuda/test_training_check.py",
 }
 WORKERS = 2
 PYTEST = (sys.executable, "-m", "pytest", "--strict-skips", f"--jobs={WORKERS}", "-v")

@@ -12,11 +12,11 @@ from guest_tools import ROOT
 from rocm_rig import machine
 
 PARTS = {
-    "native": "tests/native",
-    "checks": "tests/rocm/test_checks.py",
-    "network": "tests/rocm/test_network.py",
-    "mesh": "tests/rocm/test_mesh.py",
-    "faults": "tests/rocm/test_faults.py",
+    "native": "tests/gpus/native",
+    "checks": "tests/gpus/rocm/test_checks.py",
+    "network": "tests/gpus/rocm/test_network.py",
+    "mesh": "tests/gpus/rocm/test_mesh.py",
+    "faults": "tests/gpus/rocm/test_faults.py",
 }
 WORKERS = 3
 PYTEST = ("python", "-m", "pytest", "--strict-skips", f"--jobs={WORKERS}", "-v", "-m", "real_rocm")

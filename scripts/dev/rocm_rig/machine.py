@@ -28,7 +28,7 @@ SETTINGS = {
     "HSA_NO_SCRATCH_RECLAIM": "1",
     # The arenas of threads keep megabytes of freed memory, which would look like a leak.
     "MALLOC_ARENA_MAX": "1",
-    # For tests/native and tests/rocm.
+    # For tests/gpus/native and tests/gpus/rocm.
     "SLURM_FT_TEST_REAL_ROCM": "1",
 }
 FOREIGN_SETTINGS = ("NCCL_", "RCCL_", "HIP_", "HSA_", "ROCR_", "CUDA_", "GPU_", "SLURM_", "LD_")

@@ -27,7 +27,7 @@ from slurm_ft.native.fabric import Port, WriteSegment
 from slurm_ft.native.library import path_of
 from slurm_ft.train.replicas.healing.transport import PeerGone, PeerTransport, fabric
 from slurm_ft.train.state import chunks
-from tests.native import fabric_programs
+from tests.gpus.native import fabric_programs
 
 FORK = multiprocessing.get_context("fork")
 VERBS = "verbs;ofi_rxm"

@@ -38,7 +38,7 @@ def prepare_environment(program: str) -> None:
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     os.environ["OMP_NUM_THREADS"] = "1"
     if program == "trainer-fsdp":  # Trainer shards only on an accelerator
-        from tests.gpu.environment import available, emulated_gpu
+        from tests.gpus.emulated.environment import available, emulated_gpu
 
         if not available():
             raise SystemExit("trainer-fsdp needs the emulated GPU: see tests/README.md")
@@ -51,7 +51,7 @@ def warm_zygotes() -> Iterator[dict[str, str]]:
 
     Otherwise those imports take most of a soak's time.
     """
-    from tests.plugins import warm
+    from tests.support.plugins import warm
 
     with warm.start_server() as server:
         try:

@@ -3,8 +3,8 @@
 A resume keeps DiLoCo's accumulated outer momentum. It takes the outer optimizer's settings from the current command,
 and warns if they have changed.
 
-tests/train/test_titan.py compares a small Llama with DiLoCo in plain PyTorch, through a kill and a heal. The weights
-agree to 1e-5 in float32 at every sync step.
+tests/processes/train/test_titan.py compares a small Llama with DiLoCo in plain PyTorch, through a kill and a heal. The
+weights agree to 1e-5 in float32 at every sync step.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import Server, make_keys
-from tests.waiting import until
+from tests.support.waiting import until
 
 SLEEP = ("sh", "-c", "echo runs; exec sleep 60")
 POLICY = Policy(kill_grace=0.5, orphan_timeout=60.0)

@@ -16,7 +16,7 @@ from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.lease import Claim, Lease
 from slurm_ft.run_folder.paths import RunPaths
-from tests.waiting import until
+from tests.support.waiting import until
 
 STALE = 0.3
 

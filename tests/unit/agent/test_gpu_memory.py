@@ -12,9 +12,9 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.node import gpus
 from slurm_ft.util.aio import wait_for
+from tests.support.waiting import until
+from tests.support.world import World
 from tests.unit.node.fake_sysfs import GIB, put
-from tests.waiting import until
-from tests.world import World
 
 OWN = "0000:c1:00.0"
 OTHER = "0000:c2:00.0"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
-from tests.waiting import run, until
+from tests.support.waiting import run, until
 
 
 class Lighthouse:

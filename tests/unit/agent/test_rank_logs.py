@@ -12,7 +12,7 @@ import pytest
 from slurm_ft.agent import launched, rank_logs
 from slurm_ft.agent.rank_logs import RankLogs
 from slurm_ft.train.runtime import launcher
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class Server:

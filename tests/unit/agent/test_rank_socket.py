@@ -15,7 +15,7 @@ import pytest
 
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.train.runtime import progress
-from tests.waiting import run, until
+from tests.support.waiting import run, until
 
 Packets = list[tuple[int, dict[str, Any]]]
 

@@ -15,8 +15,8 @@ import pytest
 
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks
-from tests.processes import lives, state
-from tests.waiting import until, wait_until
+from tests.support.processes import lives, state
+from tests.support.waiting import until, wait_until
 
 ALL = frozenset(os.sched_getaffinity(0))
 SLEEP = "exec sleep 60"

@@ -10,7 +10,7 @@ import pytest
 
 from slurm_ft.agent import stacks
 from slurm_ft.agent.rank_logs import RankLogs
-from tests.waiting import TIMEOUT, wait_until
+from tests.support.waiting import TIMEOUT, wait_until
 
 
 async def dump_stacks(paths, program):

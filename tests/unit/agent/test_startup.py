@@ -12,7 +12,7 @@ from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.transitions import fold
 from slurm_ft.util.procfs import Usage
-from tests.histories import History
+from tests.support.histories import History
 
 AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 0, 1000, False)
 

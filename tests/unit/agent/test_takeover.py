@@ -20,8 +20,8 @@ from slurm_ft.agent.zygote.learned import zygote_environment
 from slurm_ft.train.preload.traces import Trace
 from slurm_ft.util import procfs
 from slurm_ft.util.processes import raise_open_file_limit
-from tests.processes import lives
-from tests.waiting import wait_until
+from tests.support.processes import lives
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cold
 

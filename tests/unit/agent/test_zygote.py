@@ -14,8 +14,8 @@ import pytest
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.zygote.client import ZygoteSpec
-from tests.processes import lives
-from tests.waiting import until
+from tests.support.processes import lives
+from tests.support.waiting import until
 
 Scenario = Callable[["Host"], Coroutine[None, None, None]]
 

@@ -17,7 +17,7 @@ from slurm_ft.observe import status
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
-from tests.histories import T0, failed_run, healed_run, write_run
+from tests.support.histories import T0, failed_run, healed_run, write_run
 
 OWN = [name for name in COMMANDS if name not in ("submit", "run")]
 

@@ -10,7 +10,7 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.program_checks import check_before_queue
 from slurm_ft.submit.scripts import prologue
 from slurm_ft.util.files import write_json
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 
 
 @pytest.fixture(autouse=True)

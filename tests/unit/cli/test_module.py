@@ -1,4 +1,4 @@
-"""Modulefiles: both formats say the same, and no prefix breaks them. The real module systems: tests/centre."""
+"""Modulefiles: both formats say the same, and no prefix breaks them. The real module systems: tests/clusters/centre."""
 
 import re
 from pathlib import Path

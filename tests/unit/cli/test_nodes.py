@@ -17,7 +17,7 @@ from slurm_ft.node_records.record import DAY, Cause, NodeFailure
 from slurm_ft.plan import rates, simulate
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_settings
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 from tests.unit.node_records.histories import ECC, training
 from tests.unit.node_records.samples import ALICE, BOB, HOUR, MALLORY, YESTERDAY, needs_root, plant, record
 

@@ -8,7 +8,7 @@ from slurm_ft.control import commands as control
 from slurm_ft.observe import liveness
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
 from slurm_ft.slurm.states import parse_states
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 
 
 def job(*states):

@@ -14,7 +14,7 @@ from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.core.timeouts import rank_timeouts
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import T0, History
+from tests.support.histories import T0, History
 
 
 @pytest.fixture(autouse=True)

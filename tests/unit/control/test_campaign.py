@@ -9,7 +9,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.faults.planning import PlannedFault
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 
 
 class Clock:

@@ -24,7 +24,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import client
 from slurm_ft.util.files import write_json
-from tests.histories import T0, History, failed_run, write_run
+from tests.support.histories import T0, History, failed_run, write_run
 
 
 class FakeClock:

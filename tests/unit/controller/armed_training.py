@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.jit import JitTracker
-from tests.world import World
+from tests.support.world import World
 
 
 class Training(World):

@@ -13,7 +13,7 @@ import pytest
 from slurm_ft.controller.event_writer import STALLED_AFTER, EventWriter
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.run_folder.event_log import EventLog, read
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 WRITE = os.write
 

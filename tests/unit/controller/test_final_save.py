@@ -1,4 +1,4 @@
-"""Which replica may write the final model. tests/stories/test_one_history.py has whole runs."""
+"""Which replica may write the final model. tests/simulations/stories/test_one_history.py has whole runs."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,7 @@ from slurm_ft.controller.checkpoints.final_save import REPORT_LAG, FinalSaves
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress
-from tests.world import World
+from tests.support.world import World
 
 
 class Ending(World):

@@ -21,8 +21,8 @@ from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import step_argv
 from slurm_ft.run_folder.paths import RunPaths
-from tests.processes import lives
-from tests.waiting import wait_until
+from tests.support.processes import lives
+from tests.support.waiting import wait_until
 
 
 def run_check(command: str, seconds: float = 5.0) -> str:

@@ -31,7 +31,7 @@ from slurm_ft.observe.report import incident_lines
 from slurm_ft.observe.story import incident_json
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import History
+from tests.support.histories import History
 
 PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e")
 

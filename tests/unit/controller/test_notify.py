@@ -26,8 +26,8 @@ from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
-from tests.processes import lives
-from tests.waiting import run, until
+from tests.support.processes import lives
+from tests.support.waiting import run, until
 
 STARTED = {"session": "s", "job_id": "7", "replicas": [["a"], ["b"]], "spares": ["c"], "ranks_per_host": 1}
 SPECIAL_CHARACTERS = 'a "quoted" \\ word\n\x1b[31m'

@@ -1,4 +1,4 @@
-"""The way of a rank's batch digests to the warning. tests/train/test_batch_digests.py has their source."""
+"""The way of a rank's batch digests to the warning. tests/processes/train/test_batch_digests.py has their source."""
 
 import pytest
 

@@ -25,8 +25,8 @@ from slurm_ft.observe.results import stop_lines
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.views import Preemption
 from slurm_ft.util.io_thread import IOThread
-from tests.histories import T0, History
-from tests.waiting import wait_until
+from tests.support.histories import T0, History
+from tests.support.waiting import wait_until
 
 STOP = 1000
 

@@ -19,7 +19,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.monitors import utilization
-from tests.histories import History
+from tests.support.histories import History
 
 
 class Training:

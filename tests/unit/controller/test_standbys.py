@@ -16,7 +16,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.launch.base import Ended, Launchable
 from slurm_ft.run_folder.paths import RunPaths
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Step:

@@ -17,7 +17,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.ranges import from_ranges, to_ranges
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import History, failed_run, healed_run
+from tests.support.histories import History, failed_run, healed_run
 
 
 def single(step: int, t: float, quorum: int = 1, **more: object) -> Commits:

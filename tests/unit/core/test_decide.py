@@ -1,4 +1,4 @@
-"""State transitions, decisions and exit codes. tests/stories has complete scenarios."""
+"""State transitions, decisions and exit codes. tests/simulations/stories has complete scenarios."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.monitors.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 
 A, B, C = (Fingerprint(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
 NAN = replace(A, norm=math.nan, sums=(math.nan, math.nan))

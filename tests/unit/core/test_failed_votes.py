@@ -7,7 +7,7 @@ from slurm_ft.core.failed_votes import FailedVotes
 from slurm_ft.core.vote_errors import ABORTED
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import History
+from tests.support.histories import History
 
 TIMEOUT = "RuntimeError: Timed out waiting 10000ms for recv operation to complete"
 

@@ -6,7 +6,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.transitions import fold
 from slurm_ft.head import requeue
 from slurm_ft.observe.ledger import Ledger
-from tests.world import World
+from tests.support.world import World
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.run_folder.paths import RunPaths
-from tests.world import World
+from tests.support.world import World
 
 REPLICAS = 3
 

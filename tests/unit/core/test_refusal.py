@@ -6,7 +6,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN
-from tests.world import World
+from tests.support.world import World
 
 WHAT = "cannot continue the training: data.bin: Input/output error; restore it"
 

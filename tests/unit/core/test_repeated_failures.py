@@ -9,7 +9,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.repeated_failures import PastFailure, crash_loop, failing_hosts, signature
 from slurm_ft.core.spec import Budget, Policy
-from tests.world import World
+from tests.support.world import World
 
 NAN = """Traceback (most recent call last):
   File "/home/u/train.py", line 90, in <module>

@@ -11,9 +11,9 @@ from slurm_ft.core.state import State
 from slurm_ft.observe import report, story, training
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from tests.histories import T0, TRACEBACK, History
-from tests.rocm_messages import ECC_RESET
-from tests.world import World
+from tests.support.histories import T0, TRACEBACK, History
+from tests.support.rocm_messages import ECC_RESET
+from tests.support.world import World
 
 RESET = "RuntimeError: [pair.cc:537] Read error [10.0.0.2]:3767: Connection reset by peer."
 SURVIVOR = {"rank": 0, "host": "node1", "code": 1, "what": f"rank 0 exited with code 1: {RESET}"}

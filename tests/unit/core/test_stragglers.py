@@ -27,7 +27,7 @@ from slurm_ft.core.transitions import fold, observe
 from slurm_ft.observe import report, status
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.train.runtime.monitors import utilization
-from tests.histories import T0, History
+from tests.support.histories import T0, History
 
 SPAN = 60.0
 SECONDS = 90
@@ -155,7 +155,7 @@ def test_recorded_samples_of_three_replicas() -> None:
     samples = Utilization(4.0)
     result = dict[str, str]()
     hosts = dict[int, str]()
-    for line in (Path(__file__).parents[2] / "recorded" / "paces.jsonl").read_text().splitlines():
+    for line in (Path(__file__).parents[2] / "support" / "recorded" / "paces.jsonl").read_text().splitlines():
         reported = json.loads(line)
         if hosts.get(reported["replica"]) != reported["host"]:
             hosts[reported["replica"]] = reported["host"]

@@ -12,8 +12,8 @@ import pytest
 
 from slurm_ft.faults.freeze import freeze_argv
 from slurm_ft.util.procfs import descendants
-from tests.processes import state
-from tests.waiting import wait_until
+from tests.support.processes import state
+from tests.support.waiting import wait_until
 
 PROGRAM = """
 import sys, threading, time

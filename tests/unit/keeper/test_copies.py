@@ -21,8 +21,8 @@ from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates,
 from slurm_ft.keeper.protocol import VERSION
 from slurm_ft.keeper.server import handle_request
 from slurm_ft.run_folder.paths import RunPaths
+from tests.support.waiting import wait_until
 from tests.unit.keeper.nodes import BANK, NAME, PARTS, SECONDS, Gate, Host, refuse
-from tests.waiting import wait_until
 
 OTHER_SLOT = "0-0.snapshot.1"
 

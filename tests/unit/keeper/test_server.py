@@ -28,7 +28,7 @@ from slurm_ft.keeper.server import handle_request, sigterm_handler
 from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 

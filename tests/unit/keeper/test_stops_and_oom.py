@@ -24,10 +24,10 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
+from tests.support.waiting import wait_until
 from tests.unit.controller import armed_training
 from tests.unit.keeper import storing_cluster
 from tests.unit.keeper.storing_cluster import NAMES
-from tests.waiting import wait_until
 
 cluster = storing_cluster.cluster
 full = storing_cluster.full

@@ -27,10 +27,10 @@ from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.util import durable
+from tests.support.waiting import STARTUP, wait_until
 from tests.unit.keeper import storing_cluster
 from tests.unit.keeper.nodes import BANK, PARTS
 from tests.unit.keeper.storing_cluster import NAMES
-from tests.waiting import STARTUP, wait_until
 
 cluster = storing_cluster.cluster  # the fixture
 full = storing_cluster.full  # the fixture

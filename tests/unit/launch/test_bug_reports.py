@@ -1,6 +1,7 @@
 """Regression tests for problems from public bug reports about supervision, signals, environment and job status.
 
-The RW numbers identify the cases. Those that need Slurm or real processes are in tests/cluster and tests/local.
+The RW numbers identify the cases. Those that need Slurm or real processes are in tests/clusters/slurm and
+tests/processes/local.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.states import JobPhase, parse_state
 from slurm_ft.slurm.units import NoTime, read_time
-from tests.world import World
+from tests.support.world import World
 
 QUICK = Policy(in_place=Budget(1, 600.0), step=Budget(2, 1800.0), backoff=0.0)
 STEP = step_argv(StepRequest(RunPaths("/r"), 3, 2, ("n1", "n2")), JobAllocation("7", 8))

@@ -50,9 +50,9 @@ from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, is_
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
-from tests.kubernetes_api import PODS, KubernetesApi
+from tests.support.kubernetes_api import PODS, KubernetesApi
+from tests.support.waiting import run, until
 from tests.unit.launch.kubernetes_samples import OPTIONS, SPEC
-from tests.waiting import run, until
 
 RELEASES = ("1.31", "1.34", "1.37")
 

@@ -11,7 +11,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from tests.kubernetes_api import PODS, KubernetesApi, recorded
+from tests.support.kubernetes_api import PODS, KubernetesApi, recorded
 
 POD = {"spec": {"containers": []}}
 

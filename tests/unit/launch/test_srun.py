@@ -20,7 +20,7 @@ from slurm_ft.launch.slurm.srun import SrunStep, StepListing
 from slurm_ft.launch.slurm.srun_command import head_argv
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, StepView, Unknown, Unreachable
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 
 class Slurm:

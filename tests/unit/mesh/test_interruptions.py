@@ -1,4 +1,4 @@
-"""Which failures a program has left unhandled. tests/mesh/test_unfinished.py has what follows from one."""
+"""Which failures a program has left unhandled. tests/processes/mesh/test_unfinished.py has what follows from one."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """The event log of a healthy training, and rank failures to add to it."""
 
-from tests.histories import TRACEBACK, History
+from tests.support.histories import TRACEBACK, History
 
 BUG = {"what": "rank 0 exited with code 1", "code": 1, "signal": None, "traceback": TRACEBACK}
 ECC = BUG | {"traceback": "RuntimeError: CUDA error: uncorrectable ECC error encountered"}

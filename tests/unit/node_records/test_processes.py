@@ -12,10 +12,10 @@ from slurm_ft.core.spec import HostSpec
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.node_records import marks, store, writer
 from slurm_ft.node_records.record import DAY, parse
-from tests.histories import T0, History, write_run
+from tests.support.histories import T0, History, write_run
+from tests.support.waiting import TIMEOUT, wait_until
 from tests.unit.node_records.histories import ECC
 from tests.unit.node_records.samples import YESTERDAY, plant, record
-from tests.waiting import TIMEOUT, wait_until
 
 SESSION = "ab" * 8
 

@@ -5,7 +5,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.node_records.record import DAY, parse
 from slurm_ft.node_records.tally import Tally
-from tests.histories import T0, History, failed_run, healed_run
+from tests.support.histories import T0, History, failed_run, healed_run
 from tests.unit.node_records.histories import BUG, ECC, training
 
 

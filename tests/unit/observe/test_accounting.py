@@ -20,7 +20,7 @@ from slurm_ft.slurm.commands import decode_output
 from slurm_ft.slurm.states import ExitCode, parse_state
 from slurm_ft.slurm.views import AccountRow
 
-RECORDED = Path(__file__).parents[2] / "recorded"
+RECORDED = Path(__file__).parents[2] / "support" / "recorded"
 
 
 @pytest.fixture(params=sorted(path.name for path in RECORDED.iterdir() if path.name[0].isdigit()))

@@ -10,7 +10,7 @@ import pytest
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.render import dashboard as dashboard_module
 from slurm_ft.observe.render.dashboard import TAIL, Dashboard, PageCache, tail
-from tests.histories import healed_run, write_run
+from tests.support.histories import healed_run, write_run
 
 EVENTS = healed_run()
 

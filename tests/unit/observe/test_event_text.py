@@ -12,7 +12,7 @@ from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.event_text import describe_source
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
-from tests.histories import History, failed_run, healed_run, write_run
+from tests.support.histories import History, failed_run, healed_run, write_run
 
 
 def messages(events, verbose=False):

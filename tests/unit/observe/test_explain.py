@@ -8,7 +8,7 @@ from slurm_ft.core.state import State
 from slurm_ft.observe import explain, story
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from tests.histories import T0, TRACEBACK, History, failed_run, healed_run
+from tests.support.histories import T0, TRACEBACK, History, failed_run, healed_run
 
 DEFAULT_POLICY = Policy()
 

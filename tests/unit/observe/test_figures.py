@@ -15,7 +15,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.observe import participation
 from slurm_ft.observe.render import figures
 from slurm_ft.observe.render.figure_data import MAX_POINTS, PlottedRun, losses, participants, recovery, thin
-from tests.histories import History, failed_run, healed_run, write_run
+from tests.support.histories import History, failed_run, healed_run, write_run
 
 MAGIC = {"png": b"\x89PNG", "svg": b"<?xml", "pdf": b"%PDF"}
 DAY = 86_400.0

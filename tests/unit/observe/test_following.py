@@ -18,7 +18,7 @@ from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
-from tests.histories import T0, History, failed_run, healed_run, write_run
+from tests.support.histories import T0, History, failed_run, healed_run, write_run
 
 
 def growing(paths: RunPaths, events: list[Event], step: int = 3) -> Callable[[float], None]:

@@ -6,7 +6,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.transitions import fold
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import T0, History, failed_run, healed_run
+from tests.support.histories import T0, History, failed_run, healed_run
 
 
 def goodput(events: list[Event]) -> Goodput:

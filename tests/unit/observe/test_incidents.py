@@ -3,7 +3,7 @@ import pytest
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import TRACEBACK, History, failed_run, healed_run
+from tests.support.histories import TRACEBACK, History, failed_run, healed_run
 
 
 def incidents(events: list[Event]) -> list[Incident]:

@@ -29,8 +29,8 @@ from slurm_ft.observe.metrics import METRICS, RunMetrics
 from slurm_ft.run_folder.event_log import EventLog
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
-from tests.histories import T0, History, failed_run, healed_run, write_run
-from tests.waiting import wait_until
+from tests.support.histories import T0, History, failed_run, healed_run, write_run
+from tests.support.waiting import wait_until
 
 DASHBOARD = json.loads(files("slurm_ft").joinpath("observe/grafana.json").read_text(encoding="utf-8"))
 EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]

@@ -19,7 +19,7 @@ from slurm_ft.observe.render import page
 from slurm_ft.observe.render.page_charts import Axis, participants_chart
 from slurm_ft.observe.render.page_summary import Answer
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import T0, History, failed_run, healed_run, long_run, write_run
+from tests.support.histories import T0, History, failed_run, healed_run, long_run, write_run
 
 HOSTILE = "\x1b[31m<script>alert('\"')</script></pre><img src=x onerror=alert(1)>"
 

@@ -6,7 +6,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.timeout_settings import SETTINGS, RunFeature
 from slurm_ft.observe import policy
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import History, healed_run
+from tests.support.histories import History, healed_run
 
 LOCAL = RunSpec("train", ReplicaSpec(("python", "train.py")), cluster="local")
 

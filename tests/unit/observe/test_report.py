@@ -6,7 +6,7 @@ import pytest
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import T0, History, failed_run, golden, healed_run
+from tests.support.histories import T0, History, failed_run, golden, healed_run
 
 
 def report_of(events: list[Event]) -> report.Report:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import History
+from tests.support.histories import History
 
 
 def training() -> History:

@@ -23,7 +23,7 @@ from slurm_ft.observe.render import page
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json, write_json
-from tests.histories import T0, History, write_run
+from tests.support.histories import T0, History, write_run
 from tests.unit.observe.top_screen import Screen, watch
 
 ROLES = ["trainers", "generators", "generators"]

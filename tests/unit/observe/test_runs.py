@@ -15,7 +15,7 @@ from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
-from tests.histories import T0, failed_run, healed_run, write_run
+from tests.support.histories import T0, failed_run, healed_run, write_run
 
 
 def folders(runs_folder: Path, *names: str) -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import status
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import T0, golden, healed_run
+from tests.support.histories import T0, golden, healed_run
 
 STATE: dict[str, Any] = {
     "schema": 1, "t": T0 + 30, "session": "a", "name": "Versuch_für_Öl", "job_id": "4711", "cluster": "slurm",

@@ -19,7 +19,7 @@ from slurm_ft.observe.render.top_data import Trend, Watch, rate
 from slurm_ft.observe.stacks import last_stacks
 from slurm_ft.slurm.client import JobView
 from slurm_ft.slurm.states import parse_state
-from tests.histories import T0, History, failed_run, healed_run, write_run
+from tests.support.histories import T0, History, failed_run, healed_run, write_run
 from tests.unit.observe.top_screen import Screen, watch
 
 

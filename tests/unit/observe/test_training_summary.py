@@ -11,7 +11,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.render import page
 from slurm_ft.observe.status import from_ledger
 from slurm_ft.observe.summary import exit_summary, recovery_lines
-from tests.histories import T0, History, failed_run, healed_run, write_run
+from tests.support.histories import T0, History, failed_run, healed_run, write_run
 
 
 def summary(history):

@@ -9,7 +9,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.wire.protocol import payload
-from tests.histories import History
+from tests.support.histories import History
 
 
 def test_report_adds_up_the_ranks_of_each_heal():

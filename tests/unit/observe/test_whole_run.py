@@ -21,7 +21,7 @@ from slurm_ft.slurm.commands import CommandResult, Commands
 from slurm_ft.slurm.views import Unreachable
 from slurm_ft.submit.slurm_job import record_submission
 from slurm_ft.util.files import write_json
-from tests.histories import T0, History, write_run
+from tests.support.histories import T0, History, write_run
 
 REQUEUED = "4711|4711|PENDING|1|1800000000|Priority|\n"
 LINK = "4712|4712|PENDING|0|N/A|Dependency|\n"

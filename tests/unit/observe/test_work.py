@@ -11,7 +11,7 @@ from slurm_ft.observe.participation import participants
 from slurm_ft.observe.render.page_summary import failure_cost
 from slurm_ft.observe.summary import data_lines
 from slurm_ft.observe.work import Skipped, Work
-from tests.histories import T0, History, long_run, write_run
+from tests.support.histories import T0, History, long_run, write_run
 
 
 def history(exact, again=False, skipped_step=None, retries=None):

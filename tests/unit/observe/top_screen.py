@@ -11,7 +11,7 @@ from textual.pilot import Pilot
 from slurm_ft.observe.render.top import Top
 from slurm_ft.observe.render.top_data import Watch
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import T0
+from tests.support.histories import T0
 
 Scenario = Callable[["Screen"], Awaitable[None]]
 

@@ -17,7 +17,7 @@ from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.plan import advice, rates, simulate
 from slurm_ft.plan.simulate import Outcome, Setting, SimulatedCause, Simulation, simulate_run
-from tests.histories import T0, failed_run, long_run, write_run
+from tests.support.histories import T0, failed_run, long_run, write_run
 
 DAY = 86_400.0
 BENCH = Setting(replicas=8, nodes=1, spares=0, min_replicas=1, seconds=80.0, rates={}, step=0.2, sync_steps=20)

@@ -15,7 +15,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import failed_run, healed_run, write_run
+from tests.support.histories import failed_run, healed_run, write_run
 
 
 @pytest.fixture

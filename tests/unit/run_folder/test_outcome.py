@@ -16,7 +16,7 @@ from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import lease, outcome
 from slurm_ft.run_folder.event_log import log_size, read
 from slurm_ft.run_folder.paths import RunPaths
-from tests.histories import healed_run, write_run
+from tests.support.histories import healed_run, write_run
 
 
 def unlogged_run(folder: Path, code: int, job_id: str = "") -> RunPaths:

@@ -11,7 +11,7 @@ from slurm_ft import env
 from slurm_ft.core.known_errors import classify
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import MAX_MESSAGE_LENGTH, TAIL_BYTES, read_error, read_rank_failure, tail
-from tests.rocm_messages import ECC_RESET, HANG_RESET, PAGE_FAULT, POISON, faulting_program
+from tests.support.rocm_messages import ECC_RESET, HANG_RESET, PAGE_FAULT, POISON, faulting_program
 
 
 def test_tail_returns_the_last_lines_of_a_binary_log(tmp_path: Path) -> None:

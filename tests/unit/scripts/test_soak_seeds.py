@@ -3,7 +3,7 @@
 from model_soak.campaign import PROGRAMS, SNAPSHOTS
 
 from slurm_ft.faults.planning import schedule_faults
-from tests.native.toolchain import ROOT, load_file
+from tests.gpus.native.toolchain import ROOT, load_file
 
 soak_seeds = load_file(ROOT / "scripts" / "dev" / "soak_seeds", "soak_seeds")
 soak = load_file(soak_seeds.SOAK, "soak")

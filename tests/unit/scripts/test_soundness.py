@@ -7,7 +7,7 @@ import soundness
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.incidents import HEAD, Incident
 from slurm_ft.observe.ledger import Ledger
-from tests.histories import History, healed_run
+from tests.support.histories import History, healed_run
 
 
 def commit(replica: int, step: int, quorum: int = 1, committed: bool = True) -> Event:

@@ -5,8 +5,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.native.toolchain import ROOT, load_file
-from tests.plugins.tiers import COLLECTED, covers, is_in_gate, is_long, name_of
+from tests.gpus.native.toolchain import ROOT, load_file
+from tests.support.plugins.tiers import COLLECTED, covers, is_in_gate, is_long, name_of
 
 script = load_file(ROOT / "scripts" / "experiments" / "without_repairs", "without_repairs")
 ROWS = script.load_rows()

@@ -19,7 +19,7 @@ from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.slurm.views import AccountRow
 
-RECORDED = Path(__file__).parents[2] / "recorded"
+RECORDED = Path(__file__).parents[2] / "support" / "recorded"
 RELEASES = sorted(path.name for path in RECORDED.iterdir() if path.name[0].isdigit())
 UGLY = 'd\ufffdj\ufffd|vu, "a"\nb'
 NOW = 0.0

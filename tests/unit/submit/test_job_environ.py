@@ -1,4 +1,4 @@
-"""Which variables reach a job. On a real Slurm: tests/cluster/test_hostile_environment.py."""
+"""Which variables reach a job. On a real Slurm: tests/clusters/slurm/test_hostile_environment.py."""
 
 import json
 import os

@@ -9,8 +9,8 @@ import pytest
 from slurm_ft.submit import job_log
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.processes import open_log
-from tests.histories import write_run
-from tests.waiting import wait_until
+from tests.support.histories import write_run
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import Session
 from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.util.files import write_json
-from tests.histories import History
+from tests.support.histories import History
 
 
 @pytest.fixture

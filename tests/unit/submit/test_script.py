@@ -1,4 +1,4 @@
-"""Submission of user scripts and templates, without Slurm. tests/cluster/test_templates.py uses a real Slurm."""
+"""Submission of user scripts and templates, without Slurm. tests/clusters/slurm/test_templates.py uses a real Slurm."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from slurm_ft.submit.scripts.job_script import fetch_job_script
 from tests.unit.submit.command_line import call
 
 ROOT = Path(__file__).resolve().parents[3]
-GOLDEN = ROOT / "tests" / "golden"
+GOLDEN = ROOT / "tests" / "support" / "golden"
 
 
 @pytest.fixture

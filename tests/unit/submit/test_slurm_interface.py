@@ -41,7 +41,7 @@ from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
 from slurm_ft.util.files import write_json
 from slurm_ft.util.text_files import read_text_file
-from tests.histories import failed_run, write_run
+from tests.support.histories import failed_run, write_run
 from tests.unit.submit.command_line import call
 
 STEP = "StepId=12.3 UserId=0 StartTime=2026-01-01T00:00:00 TimeLimit=UNLIMITED State=RUNNING Partition=all NodeList=node2 Nodes=1 CPUs=4 Tasks=1 Name=sft-r0-s1 Network=(null)\n"  # noqa: E501

@@ -16,8 +16,8 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit import time_limit
 from slurm_ft.submit.time_limit import warning_would_kill
 from slurm_ft.util.procfs import catches_signal
+from tests.support.waiting import wait_until
 from tests.unit.submit.job_views import view
-from tests.waiting import wait_until
 
 JOB = {"SLURM_JOB_ID": "7"}
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.cli.templates import program, text
-from tests.manual_diff import AFTER, PAGE
+from tests.support.manual_diff import AFTER, PAGE
 
 
 def test_the_diff_of_the_page_results_in_train_ddp() -> None:

@@ -19,7 +19,7 @@ from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit.batch_step import job_warnings
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.scripts import script, shell
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 from tests.unit.submit.command_line import call
 from tests.unit.submit.job_views import view
 

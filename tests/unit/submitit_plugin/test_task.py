@@ -23,7 +23,7 @@ from slurm_ft.submit.submitit_results import write_missing_results
 from slurm_ft.submitit_plugin.environment import SINGLE_REPLICA
 from slurm_ft.submitit_plugin.job import SlurmFTJob
 from slurm_ft.submitit_plugin.parameters import build_spec
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # the task cannot import this module
 

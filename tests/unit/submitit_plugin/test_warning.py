@@ -15,8 +15,8 @@ from slurm_ft.submit.submitit_results import _claim_same_call
 from slurm_ft.submitit_plugin import warning
 from slurm_ft.train.runtime.stopping import updates
 from slurm_ft.util.files import write_json
-from tests.histories import History, write_run
-from tests.waiting import wait_until
+from tests.support.histories import History, write_run
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(

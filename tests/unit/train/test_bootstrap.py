@@ -297,7 +297,8 @@ def observed(
             while packet := connection.recv(60_000):
                 packets.append(json.loads(packet))
             out, _ = process.communicate(timeout=20)
-    return [packet for packet in packets if packet["type"] != "attached"], out  # see tests/local/test_attachment.py
+    # For the packet "attached", see tests/processes/local/test_attachment.py.
+    return [packet for packet in packets if packet["type"] != "attached"], out
 
 
 TORCHFT = """

@@ -1,4 +1,4 @@
-"""The guard around an NCCL process group. tests/cuda/test_survivors.py has it on the real backends."""
+"""The guard around an NCCL process group. tests/gpus/cuda/test_survivors.py has it on the real backends."""
 
 import threading
 import weakref
@@ -8,7 +8,7 @@ import pytest
 
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from slurm_ft.train.replicas import guarded_group, nccl2
-from tests.waiting import STARTUP, wait_until
+from tests.support.waiting import STARTUP, wait_until
 
 
 class Work:

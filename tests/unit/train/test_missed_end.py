@@ -1,4 +1,4 @@
-"""A replica 0 whose peers have finished without it. tests/stories/test_one_history.py has whole runs."""
+"""A replica 0 whose peers have finished without it. tests/simulations/stories/test_one_history.py has whole runs."""
 
 from unittest import mock
 

@@ -1,4 +1,7 @@
-"""When the use of mpi4py causes a warning, and when it stops the run. tests/cluster/test_mpi.py has the real one."""
+"""When the use of mpi4py causes a warning, and when it stops the run.
+
+tests/clusters/slurm/test_mpi.py has the real one.
+"""
 
 import io
 import os

@@ -18,7 +18,7 @@ import pytest
 from slurm_ft.train import notices
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime.communication.connections import shut_down
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class Listener:

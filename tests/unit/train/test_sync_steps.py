@@ -1,4 +1,7 @@
-"""One rank's side of ReplicatedOptimizer, DiLoCo and LocalSGD, on a mock of the Manager. tests/train has real peers."""
+"""One rank's side of ReplicatedOptimizer, DiLoCo and LocalSGD, on a mock of the Manager.
+
+tests/processes/train has real peers.
+"""
 
 import contextlib
 from types import SimpleNamespace

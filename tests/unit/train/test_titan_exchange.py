@@ -12,7 +12,7 @@ import torch
 
 from slurm_ft.train import signing
 from slurm_ft.train.titan import exchange
-from tests.waiting import STARTUP
+from tests.support.waiting import STARTUP
 
 REPLICAS = 4
 

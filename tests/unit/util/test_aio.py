@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from slurm_ft.util.aio import wait_for
-from tests.waiting import run
+from tests.support.waiting import run
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -20,7 +20,7 @@ from slurm_ft.train.adapters.checkpoint_files import is_written, written_step
 from slurm_ft.train.presets.journal import Journal, ProcessStart
 from slurm_ft.util import coherence, storage
 from slurm_ft.util.files import read_json, write_json
-from tests.histories import History, write_run
+from tests.support.histories import History, write_run
 
 
 @pytest.fixture

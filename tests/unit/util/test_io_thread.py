@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from slurm_ft.util.io_thread import IOThread
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def _raises() -> None:

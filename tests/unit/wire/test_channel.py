@@ -19,7 +19,7 @@ from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire import channel
 from slurm_ft.wire.channel import MAX_MESSAGE_BYTES, ChannelClient, Server, make_keys
-from tests.waiting import until
+from tests.support.waiting import until
 
 HOST = "127.0.0.1"
 

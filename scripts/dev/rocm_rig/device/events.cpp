@@ -10,7 +10,7 @@
 
 namespace rig::events {
 
-// The same as in tests/rocm/faults.py.
+// The same as in tests/gpus/rocm/faults.py.
 enum class Fault { HANG_RESET, ECC_RESET, SRAM_ECC, POISON, PAGE_FAULT };
 
 namespace {

@@ -1,5 +1,7 @@
-"""Tests ranks in a minimal container: a mount namespace with its own environment. See tests/local/test_containers.py
-for real runtimes."""
+"""Tests ranks in a minimal container: a mount namespace with its own environment.
+
+See tests/processes/local/test_containers.py for real runtimes.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.util.processes import find_host_pid
-from tests.waiting import until
+from tests.support.waiting import until
 
 PATH = f"{Path(sys.executable).parent}:/usr/bin:/bin"
 UNSHARE = ("unshare", "--mount") if os.getuid() == 0 else ("unshare", "--map-current-user", "--mount")

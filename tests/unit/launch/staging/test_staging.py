@@ -21,7 +21,7 @@ from slurm_ft.launch.staging.host import StagingError
 from slurm_ft.launch.staging.mirror import FOLDERS, StagedEnvironment, shared_path, staging_dir, start_argv
 from slurm_ft.launch.staging.pack import Archive, Source
 from slurm_ft.run_folder.paths import RunPaths
-from tests.waiting import run
+from tests.support.waiting import run
 
 PACKAGES = "env/lib/python3.11/site-packages"
 COPIED = {

@@ -1,0 +1,1 @@
+"""Tests that start real processes on this machine, without a cluster."""

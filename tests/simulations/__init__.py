@@ -1,0 +1,1 @@
+"""Tests on a simulated cluster, and the simulations that they use."""

@@ -1,0 +1,25 @@
+"""Simulations with new seeds. They are random and take long, and so cannot gate a change."""
+
+import faulthandler
+
+import pytest
+
+from tests.support.searches import MARKS, python
+
+pytestmark = MARKS
+
+
+@pytest.mark.timeout(3600)  # all stories in one process take 25 minutes with half of a 2 GHz core
+@pytest.mark.parametrize("batch", range(5))
+def test_simulations_with_new_seeds(batch, search_seed, tmp_path):
+    faulthandler.cancel_dump_traceback_later()  # pyproject.toml's limit for deadlocks is shorter than this test's
+    offset = str(search_seed)
+    code = python(
+        "-m", "pytest", "-q", f"--basetemp={tmp_path}", "tests/simulations/stories", SLURM_FT_TEST_SEEDS=offset
+    )
+    assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"
+
+
+def test_one_history_with_new_seeds(search_seed):
+    pytest.importorskip("torchft")
+    assert python("-m", "tests.simulations.virtual.replicas.search", str(search_seed), "500") == 0

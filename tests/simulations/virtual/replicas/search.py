@@ -1,0 +1,260 @@
+"""Searches for a second history or a second final model. A seed draws the replicas, their script and their faults.
+
+    python -m tests.simulations.virtual.replicas.search FIRST_SEED COUNT [--story]
+
+It prints each violation (judge.py) with its seed, and exits with 1 if there is one. It also counts the runs that have
+needed each exemption (exemptions.py). To see what has happened in a run, pass its seed, the count 1 and --story.
+"""
+
+import argparse
+import gc
+import random
+import sys
+import time
+from collections import Counter, defaultdict
+from dataclasses import replace
+from typing import NamedTuple
+
+from tests.simulations.virtual.faults import Strike
+from tests.simulations.virtual.replicas.faults import Faults
+from tests.simulations.virtual.replicas.judge import AWAITED
+from tests.simulations.virtual.replicas.loops import LOOPS
+from tests.simulations.virtual.replicas.training import FOR_GOOD, OUTAGE_TIMEOUT, Delay, Script, replicating
+
+HANG_PERIOD = 7
+LINK_PERIOD = 17
+HEALTHY_PERIOD = 6
+LONGEST_PAUSE = 1200.0
+GROUP_TIMEOUT = 600.0  # for which the other ranks of a replica wait in a collective
+WEIGHTS = {
+    "kill rank": 8,
+    "kill peers": 4,
+    "kill node": 4,
+    "kill controller": 3,
+    "kill lighthouse": 1,
+    "freeze rank": 3,
+    "freeze node": 1,
+    "freeze controller": 1,
+    "cut": 3,
+    "link-error": 2,
+    "link-silent": 2,
+    "all-links-error": 0.5,
+    "all-links-silent": 0.5,
+    "failed-writes": 1,
+    "stop": 2,
+}
+
+
+class Plan(NamedTuple):
+    script: Script
+    strikes: list[Strike]
+
+
+def plan_of(seed):
+    """Returns the plan that the search plays for a seed."""
+    plan = draw(seed)
+    if seed % HANG_PERIOD == 0:
+        return with_hangs(seed, plan)
+    if seed % LINK_PERIOD == 0:
+        return with_silent_link(seed, plan)
+    if seed % HEALTHY_PERIOD == 0:
+        return without_faults(seed, plan)
+    return with_bad_mount(seed, plan)
+
+
+def draw(seed):
+    """Returns the plan of `draw_faults` with any loop, and often with steps that are slow enough for a prefetch."""
+    script, strikes = draw_faults(seed)
+    rng = random.Random(f"loop {seed}")
+    script = replace(
+        script,
+        loop=rng.choice(["optimizer", *LOOPS]),
+        compile_seconds=rng.choice([0.0, 0.0, 2.0]),
+        transfer_latency=rng.choice([0.0, 0.02, 0.15]),
+    )
+    other = random.Random(f"ending {seed}")
+    script = replace(script, peers_write=other.random() < 0.4, has_short_join=other.random() < 0.6)
+    if script.has_intervals:
+        script = replace(script, fragments=rng.choice([1, 1, 2]), delay=rng.choice([0, 0, 1]))
+    if rng.random() < 0.4:
+        script = replace(script, step_seconds=0.8 if script.has_intervals else 2.2)
+    if rng.random() < 0.25:  # the first fault then strikes during the all-reduces
+        anchor = f"has the quorum of step {rng.randint(1, script.steps)}"
+        strikes = [strikes[0]._replace(anchor=anchor, skips=rng.randrange(12)), *strikes[1:]]
+    elif rng.random() < 0.4:  # the faults then strike while a replica joins
+        restart = Strike("kill rank", "begins step 2", skips=rng.randrange(20))
+        strikes = [restart, strikes[0]._replace(anchor=rng.choice(["resumes", "is being healed"])), *strikes[1:]]
+    return Plan(script, [strike._replace(skips=strike.skips * rng.choice([1, 1, 5])) for strike in strikes])
+
+
+def with_bad_mount(seed, plan):
+    """Often gives a writer of ReplicatedOptimizer a mount that hangs or returns errors, at the end or at a stop."""
+    rng = random.Random(f"mount {seed}")
+    if plan.script.has_own_manager or rng.random() > 0.4:
+        return plan
+    kind = rng.choice(["hung-mount", "broken-mount"])
+    host = f"node{rng.randrange(plan.script.nodes)}"
+    strikes = [Strike(kind, "begins step 1", host=host, seconds=rng.choice([30.0, 45.0, FOR_GOOD]))]
+    if rng.random() < 0.5:
+        strikes.append(Strike("stop", rng.choice(["begins step 3", "writes the final model"])))
+    return Plan(plan.script, strikes + plan.strikes[: rng.choice([0, 1, 3])])
+
+
+def with_hangs(seed, plan):
+    """Returns a longer training in which replicas hang or pause, and the plan's faults follow that, if at all."""
+    rng = random.Random(f"hangs {seed}")
+    steps = rng.choice([10, 20, 40])
+    step = rng.randint(6, 9)
+    stalled = rng.sample(range(plan.script.replicas), rng.choice([1, 1, 2]) if plan.script.replicas > 2 else 1)
+    delays = [
+        Delay(replica, step, rng.choice([FOR_GOOD, rng.uniform(6.0, 22.0)]), in_passes=rng.random() < 0.5)
+        for replica in stalled
+    ]
+    script = replace(plan.script, steps=steps, delays=tuple(delays), min_wait=8.0, counts_updates=True)
+    script = replace(script, step_seconds=0.13 if script.has_intervals else 0.4)
+    first, *others = plan.strikes
+    strikes = [first._replace(anchor="is delayed", skips=rng.randrange(300)), *others]
+    return Plan(script, strikes[: rng.choice([0, 1, 1, 3])])
+
+
+def with_silent_link(seed, plan):
+    """Returns a training with the default timeouts, whose only fault is a silent link."""
+    rng = random.Random(f"link {seed}")
+    replicas = max(3, plan.script.replicas)
+    script = replace(plan.script, replicas=replicas, min_replicas=rng.randrange(1, replicas), default_timeouts=True)
+    script = replace(script, steps=rng.choice([9, 30]), step_seconds=0.8 if script.has_intervals else 2.2, delays=())
+    anchor = rng.choice(["begins step 6", "has the quorum of step 6", "votes on step 6"])
+    host = f"node{rng.randrange(replicas * script.nodes)}"
+    seconds = rng.choice([FOR_GOOD, rng.uniform(50.0, 130.0)])
+    return Plan(script, [Strike("link-silent", anchor, rng.randrange(20), host, seconds)])
+
+
+def without_faults(seed, plan):
+    """Returns a training with the default timeouts, in which replicas pause together, evaluate, or save slowly."""
+    rng = random.Random(f"healthy {seed}")
+    steps = rng.choice([9, 12, 24])
+    script = replace(plan.script, steps=steps, default_timeouts=True, is_healthy=True, save_every=0, delays=())
+    script = replace(script, counts_updates=True, reports_total=rng.random() < 0.5)
+    step = rng.choice([rng.randint(4, steps), steps - 1, steps])
+    replicas = range(script.replicas)
+    pause = rng.choice([rng.uniform(0.0, 60.0), rng.uniform(280.0, 400.0), rng.uniform(0.0, LONGEST_PAUSE)])
+    lag = rng.choice([AWAITED, AWAITED, rng.uniform(AWAITED, 280.0)])
+    kind = rng.choice(["shared", "announced", "copy"])
+    if kind == "copy":
+        return Plan(replace(script, save_every=rng.choice([5, steps - 1]), write_seconds=lag), [])
+    if kind == "shared":
+        would_fail_without_us = script.nodes > 1 and pause + lag > GROUP_TIMEOUT - 10
+        in_passes = rng.random() < 0.3 and step < steps and not would_fail_without_us
+        skews = [0.0, lag, *(rng.uniform(0.0, lag) for _ in replicas[2:])]
+        rng.shuffle(skews)
+        delays = [Delay(each, step, round(pause) + skews[each], in_passes=in_passes) for each in replicas]
+    else:
+        evaluating = rng.choice([[0], rng.sample(replicas, rng.randint(1, script.replicas))])
+        delays = [Delay(each, step, pause * rng.choice([1.0, rng.random()]), "eval") for each in evaluating]
+    return Plan(replace(script, delays=tuple(delays)), [])
+
+
+def draw_faults(seed):
+    """Returns a plan with fast steps, whose faults gather around one of them."""
+    rng = random.Random(seed)
+    script = _draw_script(rng)
+    last = script.steps
+    step = rng.choice([rng.randint(1, last), last - 2, last - 1, last, last])
+    delays = [_draw_delay(rng, script, step) for _ in range(rng.choice([0, 0, 1, 1, 1, 2]))]
+    ending = ["has trained", "writes the final model", "has written the final model"]
+    anchors = [f"begins step {step}", f"votes on step {step}"] + (ending if step == last else [])
+    strikes = [_draw_strike(rng, script, rng.choice(anchors + ["is delayed"] * len(delays)))]
+    if delays and rng.random() < 0.25:  # the delayed replica becomes the only holder
+        strikes = [Strike("kill peers", "is delayed")]
+    for _ in range(rng.choice([0, 0, 1, 1, 2, 3])):
+        strikes.append(_draw_strike(rng, script, rng.choice(["", "", "", "", "resumes", *ending])))
+    return Plan(replace(script, delays=tuple(delays)), strikes)
+
+
+def _draw_script(rng):
+    replicas = rng.choice([2, 2, 3, 3, 3, 3, 4, 5])
+    return Script(
+        replicas=replicas,
+        nodes=rng.choice([1, 1, 1, 1, 2]) if replicas < 4 else 1,
+        spares=rng.choice([0, 0, 1]),
+        min_replicas=rng.choice([1, 1, 1, 1, 2, replicas]),
+        steps=rng.choice([4, 9, 9, 12]),
+        step_seconds=rng.choice([0.2, 0.2, 0.5]),
+        write_seconds=rng.choice([0.05, 0.5, 2.0]),
+        save_every=rng.choice([0, 0, 4, 5]),
+        loop="torchft" if rng.random() < 0.2 else "optimizer",
+        is_gloo=rng.random() < 0.5,
+        heals_over_link=rng.random() < 0.5,
+        reports_failed_steps=rng.random() < 0.5,
+    )
+
+
+def _draw_delay(rng, script, step):
+    phase = rng.choice(["", "eval"])
+    seconds = rng.choice([2.0, 7.0, 7.0, 12.0, OUTAGE_TIMEOUT + 15.0 if phase else 5.0])
+    return Delay(rng.randrange(script.replicas), rng.choice([step - 1, step - 1, step]), seconds, phase)
+
+
+def _draw_strike(rng, script, anchor):
+    (kind,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+    host = rng.choice(["", "", "head", f"node{rng.randrange(script.replicas * script.nodes)}"])
+    seconds = rng.choice([0.3, 3.0, 7.0, 15.0, *([FOR_GOOD] * 3 if "link" in kind else [45.0])])
+    return Strike(kind, anchor, skips=int(60 ** rng.random()) - 1, host=host, seconds=seconds)
+
+
+def play(seed, plan, tells_story=False):
+    """Returns the training, with the run's exit `code`."""
+    with replicating(seed, plan.script) as training:
+        cluster = training.cluster
+        training.faults = Faults(training, plan.strikes)
+        while cluster.slurm.state == "RUNNING":
+            cluster.wait(1.0)
+            training.judge.check_progress()
+        training.code = cluster.ended()
+        training.judge.check_end(training.code)
+        story = cluster.story() if tells_story else []
+    for line in story:
+        print(line[:240])
+    return training
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--story", action="store_true", help="show what has happened")
+    options = parser.parse_args()
+    gc.freeze()  # see tests/simulations/virtual/search.py
+    gc.disable()
+    injected = Counter()
+    codes = Counter()
+    exempted = defaultdict(list)
+    began = time.process_time()
+    for seed in range(options.first, options.first + options.count):
+        gc.collect()
+        plan = plan_of(seed)
+        if options.story:
+            print(plan, flush=True)
+        try:
+            training = play(seed, plan, options.story)
+        except Exception as error:
+            if options.story:
+                raise
+            kinds = ", ".join(each.kind for each in plan.strikes)
+            print(f"seed {seed} ({plan.script.loop}; {kinds}): {error!r}", flush=True)
+            continue
+        injected.update(training.faults.injected)
+        codes[training.code] += 1
+        for name in training.judge.exempted:
+            exempted[name].append(seed)
+        del training  # so that it is collected before the next run
+    violations = options.count - codes.total()
+    print(f"{options.count} runs in {time.process_time() - began:.0f} CPU seconds, {violations} violations")
+    print(f"exit codes: {dict(codes.most_common())}\n{injected.total()} faults: {dict(injected.most_common())}")
+    for name, seeds in sorted(exempted.items()):
+        print(f"exemption {name}: {len(seeds)} runs, such as {seeds[:3]}")
+    return int(violations > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -20,7 +20,7 @@ from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.learned import ADDRESS_PREFIX
-from slurm_ft.agent.zygote.preload import mesh_worker_steps, modules_to_preload
+from slurm_ft.agent.zygote.preload import mesh_worker_steps, modules_to_preload, with_present_names
 from slurm_ft.core import timeouts
 from slurm_ft.core.relaunch import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
@@ -98,8 +98,8 @@ class Planner:
             mesh = retry(read_json, self.paths.mesh_files(os.environ).mesh)
             return mesh_worker_steps(replica.command[3:], mesh["worker"]["sys_path"])
         environ = {**os.environ, **replica.environment}
-        scan = functools.partial(modules_to_preload, replica.command, environ)
-        return pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
+        scan = functools.partial(modules_to_preload, replica.command, environ, has_keeper=replica.keeper != "off")
+        return with_present_names(pin_preload(self.paths.pinned, scan)) if replica.pin_files else scan()
 
     def learning_environment(self) -> dict[str, str] | None:
         """Returns the variables for zygotes that preload what the first attempt has imported, or None."""

@@ -16,7 +16,7 @@ from typing import Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from slurm_ft import __version__
+from slurm_ft import __version__, optional
 from slurm_ft.errors import UsageError
 from slurm_ft.util import garbage, log_level
 from slurm_ft.util.spelling import require_known
@@ -64,6 +64,7 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        optional.require_command(cmd_name)
         command: click.Command = getattr(importlib.import_module(f"slurm_ft.cli.{cmd_name}"), f"{cmd_name}_command")
         return command
 

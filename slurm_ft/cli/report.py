@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import time
 from collections.abc import Sequence
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from slurm_ft import optional
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import accounting, liveness, report, runs
@@ -78,7 +78,7 @@ def report_command(
 def _plot(paths: Sequence[RunPaths], file: Path, name: str | None) -> None:
     if file.suffix.lower() not in PLOTS:
         raise UsageError(f"`{file}` does not end in {', '.join(PLOTS)}", "the file extension selects the format")
-    figures = importlib.import_module("slurm_ft.observe.render.figures")  # imports matplotlib
+    figures = optional.figures_module()
     if name is not None and name not in figures.FIGURES:
         known = "; ".join(f"{known}: {content}" for known, content in figures.FIGURES.items())
         raise UsageError(f"there is no figure `{name}`", known)
@@ -87,9 +87,7 @@ def _plot(paths: Sequence[RunPaths], file: Path, name: str | None) -> None:
 
 
 def _write_page(paths: RunPaths, file: Path) -> None:
-    from slurm_ft.observe.render import page  # imports jinja2
-
-    content = page.of_run(paths)
+    content = optional.report_page(paths)
     try:
         file.write_text(content, encoding="utf-8")
     except OSError as error:

@@ -16,6 +16,7 @@ import os
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from slurm_ft import optional
 from slurm_ft.controller.history import History
 from slurm_ft.controller.spec_changes import changes, data_position, program_of
 from slurm_ft.core.spec import RunSpec
@@ -24,7 +25,6 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.saved import entries
-from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
@@ -61,7 +61,7 @@ def _needs_hooks_to_resume(paths: RunPaths, previous: RunSpec) -> bool:
     if previous.replica.preset.is_set:
         return bool(recorded_checkpoints(paths))
     directory = jit_directory(paths, previous)
-    for entry in filter(None, map(JournalEntry.read, directory.glob("*/*"))):
+    for entry in filter(None, map(optional.read_journal_entry, directory.glob("*/*"))):
         has_files = any(not each.path.startswith("step:") for each in entry.checkpoints)
         is_adapters = entry.directories is not None or "output_dir" in entry.outputs
         if has_files or (is_adapters and jit_checkpoints(directory)):

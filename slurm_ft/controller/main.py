@@ -20,6 +20,7 @@ import signal
 import sys
 import threading
 
+from slurm_ft import optional
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.exits import EXIT_CRASHED
 from slurm_ft.core.spec import RunSpec
@@ -82,6 +83,7 @@ async def _main(options: argparse.Namespace) -> int:
 
 
 def main() -> None:
+    optional.import_journal()
     ignore_stdio_errors()
     avoid_blocking_vfork()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)

@@ -34,11 +34,11 @@ from slurm_ft.core.relaunch import REASONS, describe
 from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.errors import RunFolderError
+from slurm_ft.launch import marks
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.marks import NO_MARKS, Marks
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.node.affinity import few_cpus_warning
-from slurm_ft.node_records import marks
-from slurm_ft.node_records.marks import NO_MARKS, Marks
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_cached, last_timestamp
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths

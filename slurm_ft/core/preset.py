@@ -1,7 +1,7 @@
 """The conventions of a program that keeps its own checkpoints: how it resumes, saves on request and completes a write.
 
-The bundled presets are in settings/presets.toml, and train/presets/ applies them. Ranks import this module, so it needs
-only the standard library.
+The bundled presets are in settings/presets.toml, and train/single_replica/presets/ applies them. Ranks import this
+module, so it needs only the standard library.
 """
 
 from __future__ import annotations

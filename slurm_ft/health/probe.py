@@ -75,14 +75,14 @@ def _try_torchtitan() -> None:
 
 
 def _missing_trainer_hook(package: str) -> str:
-    from slurm_ft.train.patches import trainer
+    from slurm_ft.train.single_replica.patches import trainer
 
     module = importlib.import_module(f"{package}.trainer")
     return trainer.missing_hook(module, module.CallbackHandler)
 
 
 def _missing_lightning_hook(package: str) -> str:
-    from slurm_ft.train.patches import lightning
+    from slurm_ft.train.single_replica.patches import lightning
 
     pl = importlib.import_module("lightning.pytorch" if package == "lightning" else package)
     outside_slurm = importlib.import_module(f"{pl.__name__}.plugins.environments").LightningEnvironment()

@@ -1,4 +1,4 @@
-"""The binary layout of a state buffer. Ranks map it (train/recovery/memory), and keepers copy it to each other.
+"""The binary layout of a state buffer. Ranks map it (train/single_replica/memory), and keepers copy it to each other.
 
 offset  content
 0       header: the kind of buffer and the offsets of its sections; written once

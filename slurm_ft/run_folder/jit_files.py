@@ -32,7 +32,7 @@ MANIFEST = "manifest.json"
 COMPLETE = "complete.json"
 RECORD = "record"
 TRAINING_NOTES = "training.json"
-"""The file in a training's folder that describes it (train/recovery/journal.py)."""
+"""The file in a training's folder that describes it (train/single_replica/journal.py)."""
 FOLDER_PATTERNS = ("step-*", "exchange-*")
 PIECE_PATTERN = re.compile(r"(step|exchange)-[\w.-]{1,80}/[\w-]{1,20}")
 SPARE_FOLDER = "_slurm-ft"

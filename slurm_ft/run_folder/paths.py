@@ -30,7 +30,7 @@ jit/                        just-in-time checkpoints and stored snapshots (unles
 holdings/<r>/               the lock files and shared memory that running ranks hold
 preserved/<r>/              the checkpoints of a program that started over (preserved.py)
 retries/<r>-<x>/            what the `checkpoint` method of a submitit function returned (submitit_plugin/retry.py)
-preset/<r>/                 the checkpoints that a program with a preset has written (train/presets/journal.py)
+preset/<r>/                 the checkpoints of a program with a preset (train/single_replica/presets/journal.py)
 errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
 replicas/<r>/attempt_<n>/<rank>.log        a rank's output
 replicas/<r>/step_<n>.log                  output of a job step's srun and agents

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import click
 
 from slurm_ft.core.spec import HostSpec
-from slurm_ft.node_records import marks
+from slurm_ft.launch import marks
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.slurm.hostlist import compress
 

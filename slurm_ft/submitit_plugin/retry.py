@@ -33,7 +33,7 @@ from slurm_ft import env
 from slurm_ft.core import known_errors
 from slurm_ft.submitit_plugin import replaced_files
 from slurm_ft.train.notices import warn
-from slurm_ft.train.recovery.jit import trigger
+from slurm_ft.train.recovery import trigger
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.guards import checkpoint_guard
 from slurm_ft.train.runtime.monitors import protection

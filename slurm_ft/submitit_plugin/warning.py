@@ -24,7 +24,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.submitit_files import RequeueTerms
-from slurm_ft.train.recovery.jit import trigger
+from slurm_ft.train.recovery import trigger
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import updates

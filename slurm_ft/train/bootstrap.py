@@ -217,7 +217,7 @@ def main(draws: int = 0) -> None:
             importlib.import_module("slurm_ft.util.storage").protect_output()
             identity = importlib.import_module("slurm_ft.train.world.start").install(command)
         if os.environ.get("SLURM_FT_PRESET"):
-            command = importlib.import_module("slurm_ft.train.presets.start").prepare(command, identity)
+            command = importlib.import_module("slurm_ft.optional").apply_preset(command, identity)
     sys.excepthook = _excepthook
     if preload is not None:
         preload.trace()

@@ -6,14 +6,14 @@ This module and its imports need only the standard library, so a program without
 from __future__ import annotations
 
 import faulthandler
+import functools
 import importlib
 import os
 import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft import env
-from slurm_ft.train import adapters
+from slurm_ft import env, optional
 from slurm_ft.train.patches import exits as exit_patches
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches import torch as torch_patches
@@ -21,6 +21,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.train.runtime import attachment, automatic, frames, progress
 from slurm_ft.train.runtime.communication import connections, rendezvous
@@ -30,6 +31,9 @@ from slurm_ft.train.runtime.monitors import protection, utilization, weights
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.stopping import ending, holdings, nccl_errors
 from slurm_ft.train.world import wandb_runs
+
+ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
+"""The adapter for each framework's module."""
 
 
 def install(channel: progress.Channel) -> None:
@@ -48,7 +52,7 @@ def install(channel: progress.Channel) -> None:
     progress.COMMANDS["show_stacks"] = _show_stacks
     progress.COMMANDS["check_activity"] = _report_activity
     _substitute_torchft_classes()
-    adapters.install()
+    _adapt_frameworks()
 
 
 def _show_stacks(command: Any) -> None:
@@ -140,3 +144,25 @@ def _import_ft(_: ModuleType) -> None:
 @applying("subclasses")
 def _import_local_sgd(_: ModuleType) -> None:
     importlib.import_module("slurm_ft.train.replicas.local_sgd")
+
+
+def _adapt_frameworks() -> None:
+    """Installs the adapter for Trainer or Lightning when the script imports that framework."""
+    if automatic.enabled():
+        after_import("transformers", _place_resume_marker)
+        for module, adapter in ADAPTERS.items():
+            after_import(module, functools.partial(_install_adapter, adapter))
+
+
+def _place_resume_marker(_: ModuleType) -> None:
+    if has_old_torch():
+        return
+    with applying("trainer"):
+        optional.place_resume_marker()
+
+
+def _install_adapter(adapter: str, framework: ModuleType) -> None:
+    if has_old_torch():
+        return
+    with applying(adapter):  # only warns of an error, because the script may not train with the framework
+        optional.install_adapter(adapter, framework)

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from slurm_ft.train.patches.versions import is_old_torch
-from slurm_ft.train.recovery.memory.schedule import ASSUMED_BYTES_PER_SECOND, PAUSE_FACTOR
+from slurm_ft.train.single_replica.memory.schedule import ASSUMED_BYTES_PER_SECOND, PAUSE_FACTOR
 from slurm_ft.training_check.launch import PLAIN
 
 BUSY_SECONDS = 0.2

@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from slurm_ft import optional
 from slurm_ft.agent.zygote.import_scan import ImportScan
 from slurm_ft.node.rank_command import needs_launcher_hook, program_index, split_program_flag
 from slurm_ft.train.preload.packages import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST
@@ -22,11 +23,17 @@ DYNAMO_MODULE = "torch._dynamo"
 """torch imports this lazily at the first optimizer step, which takes as long as importing torch itself."""
 
 REPLICATED_MODULE = "slurm_ft.train.replicas.optimizer.replicated"
+KEEP_MODULE = "slurm_ft.train.kept"
 LOCAL_SGD_MODULE = "slurm_ft.train.local_sgd"
 DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
-TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.adapters.trainer")
-LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
+TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.single_replica.adapters.trainer")
+LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.single_replica.adapters.lightning")
 BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.util.storage", "slurm_ft.train.world.start")
+MOVED_MODULES = {
+    "slurm_ft.train.adapters.trainer": "slurm_ft.train.single_replica.adapters.trainer",
+    "slurm_ft.train.adapters.lightning": "slurm_ft.train.single_replica.adapters.lightning",
+}
+"""The present names of the modules that earlier releases have pinned in a run's `preload.json`."""
 
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 
@@ -35,12 +42,12 @@ def host_has_gpu() -> bool:
     return any(Path(device).exists() for device in GPU_DEVICES)
 
 
-def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+def modules_to_preload(
+    command: Sequence[str], environ: Mapping[str, str] = os.environ, has_keeper: bool = False
+) -> tuple[str, ...]:
     """Returns the steps for the zygote of a command (see preloader.py), or () if a zygote would not help."""
     if command[0] == "titan":
-        from slurm_ft.train import titan
-
-        return titan.PRELOAD
+        return _titan_modules(has_keeper)
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:
@@ -51,6 +58,20 @@ def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.e
     if not scan.packages & (BASE_PACKAGES | FRAMEWORKS):
         return ()
     return (*scan.steps, *_implied_modules(scan))
+
+
+def _titan_modules(has_keeper: bool) -> tuple[str, ...]:
+    from slurm_ft.train import titan
+
+    modules = list(titan.PRELOAD)
+    if has_keeper:
+        modules.insert(modules.index("datasets"), KEEP_MODULE)  # before the packages that may be unsafe to fork
+    return tuple(modules)
+
+
+def with_present_names(steps: Sequence[str]) -> tuple[str, ...]:
+    """Renames the modules that have moved since an earlier release pinned these steps."""
+    return tuple(MOVED_MODULES.get(step, step) for step in steps)
 
 
 def mesh_worker_steps(modules: Sequence[str], client_path: Sequence[Sequence[str]]) -> tuple[str, ...]:
@@ -85,7 +106,10 @@ def _implied_modules(scan: ImportScan) -> Iterator[str]:
         return
     if own := [name for name in scan.names if name.startswith("slurm_ft.train")]:
         # `keep` imports DTensor, and ReplicatedOptimizer also imports torchft. Both are slow.
-        yield REPLICATED_MODULE if any("ReplicatedOptimizer" in name for name in own) else "slurm_ft.train.kept"
+        if any("ReplicatedOptimizer" in name for name in own):
+            yield REPLICATED_MODULE
+        elif optional.SINGLE_REPLICA.is_present():
+            yield KEEP_MODULE
     if "torchft" in scan.packages:  # the bootstrap imports these modules to patch torchft
         local_sgd = any(name.startswith("torchft.local_sgd") for name in scan.names)
         yield LOCAL_SGD_MODULE if local_sgd else "slurm_ft.train.ft"

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from slurm_ft import optional
 from slurm_ft.core.spec import Policy
 from slurm_ft.keeper import write_behind
 from slurm_ft.keeper.remote import Holdings, RemoteKeepers
@@ -15,7 +16,6 @@ from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.recovery.journal import JournalEntry
 
 
 def write_patience(policy: Policy) -> float:
@@ -93,7 +93,7 @@ def _is_superseded(manifest: Manifest, situation: RunSituation) -> bool:
     # A script's own checkpoint may lack the RNG states. At the same step, the snapshot is worth its write.
     if situation.saved_at_stop.get(manifest.replica, -1) > manifest.step:
         return True
-    entry = JournalEntry.read(Path(manifest.training))
+    entry = optional.read_journal_entry(Path(manifest.training))
     checkpoints = entry.usable_checkpoints() if entry else []
     return bool(checkpoints) and checkpoints[0].step >= manifest.step  # a restart takes the last one written
 

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from slurm_ft import optional
 from slurm_ft.controller.checkpoints.held_states import Write, write_patience
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
@@ -27,7 +28,6 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
@@ -129,5 +129,5 @@ def _precedes_failure(manifest: Manifest, replica: Replica) -> bool:
     """What the survivors have handed over after the kill cannot have caused it."""
     if manifest.is_sharded or manifest.attempt != replica.attempt:
         return True
-    entry = JournalEntry.read(Path(manifest.training))
+    entry = optional.read_journal_entry(Path(manifest.training))
     return entry is not None and entry.is_over

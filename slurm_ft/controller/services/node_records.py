@@ -7,6 +7,7 @@ import contextlib
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 
+from slurm_ft import optional
 from slurm_ft.core.spec import HostSpec
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.run_folder.paths import RunPaths
@@ -48,6 +49,8 @@ class NodeRecords:
 
     async def _run_writer(self, gpus: int) -> str:
         """Returns why the writer has exited."""
+        if not optional.SITE_TOOLS.is_present():
+            return optional.SITE_TOOLS.describe_absence()
         argv = [*own_python(), "-m", WRITER, str(self._paths.root), self._session, self._directory, str(gpus)]
         try:
             process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=DEVNULL, stderr=PIPE)

@@ -10,5 +10,5 @@
 
 This package knows nothing of slurm-ft's features: those subscribe to events, or pass callbacks. The bootstrap loads it
 before the training script starts, so only `*_bases.py`, `torchtitan_compat.py` and `titan/` import other packages at
-module level.
+module level. The patches that only restarts without replicas need are in train/single_replica/patches/.
 """

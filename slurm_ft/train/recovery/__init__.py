@@ -1,1 +1,1 @@
-"""Saves a training state and resumes it. resume.py chooses among the states that the stores offer."""
+"""Writes checkpoints and resumes them, for every front end. resume.py chooses among the states that stores offer."""

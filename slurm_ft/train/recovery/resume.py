@@ -15,20 +15,22 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.conditions import Conditions
-from slurm_ft.train.recovery.journal import JournaledTraining
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.world import phase, results
 from slurm_ft.train.world.identity import LENGTHS, changes
 from slurm_ft.util.debug_log import debug
+
+if TYPE_CHECKING:
+    from slurm_ft.optional import JournaledTraining
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
-from slurm_ft.train.kept import keep
+from slurm_ft import env, optional
 from slurm_ft.train.patches.torch import prepend_step_post_hook
 from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.runtime import automatic, progress
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.training_state import in_flight
 from slurm_ft.train.titan.replica import TitanReplica
+from slurm_ft.train.world import phase
 from slurm_ft.util.debug_log import debug
 
 
@@ -27,17 +31,13 @@ class KeptState:
         self._trainer = trainer
         self.pending = False
         """Whether the current training step is done except for its sync step."""
-        self.kept = keep(
-            trainer.model_parts,
-            list(trainer.optimizers),
-            extra={"trainer": _TrainerPart(trainer)},
-            manager=trainer.manager,
-            sync=trainer.sync,
-        )
+        self.kept = _keep(trainer) if _can_have_store(trainer) else _NothingKept()
 
     def restore(self, saved_step: int) -> bool:
         """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
+        if isinstance(self.kept, _NothingKept):
+            return False
         resumed = self.kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
         debug(f"memory has {'a' if resumed else 'no'} state that beats the checkpoint of step {saved_step}")
         if resumed is not None:
@@ -85,6 +85,46 @@ class KeptState:
         SyncView(trainer.sync).step_hook(trainer.optimizers, (), {})
         trainer.set_schedules(trainer.step)
         trainer.heals_seen = trainer.heal_count()
+
+
+def _can_have_store(trainer: TitanReplica) -> bool:
+    """Returns whether the run has a keeper, or `keep` may choose a store by itself, as in a run without torchft."""
+    has_keeper = os.environ.get(env.KEEPER_MODE, "") not in ("", "off")
+    is_supervised = progress.channel() is not None
+    return has_keeper or (is_supervised and trainer.manager is None)
+
+
+def _keep(trainer: TitanReplica) -> optional.Kept:
+    return optional.keep(
+        trainer.model_parts,
+        list(trainer.optimizers),
+        extra={"trainer": _TrainerPart(trainer)},
+        manager=trainer.manager,
+        sync=trainer.sync,
+    )
+
+
+class _NothingKept:
+    """Takes the place of a `Kept` that would have no store, so that the rank need not import train/single_replica/.
+
+    Like that `Kept`, it tells the rest of the rank when the training begins and ends.
+    """
+
+    OWNER = ("keep", "")
+
+    def __init__(self) -> None:
+        automatic.note_keep()
+        protection.update(self.OWNER, live=False, snapshots=False)
+
+    def begin(self) -> None:
+        pass
+
+    def commit(self, step: int, pending: bool = False, snapshot: bool = False) -> None:
+        pass
+
+    def close(self) -> None:
+        phase.training_has_ended()
+        protection.withdraw(self.OWNER)
 
 
 class _TrainerPart:

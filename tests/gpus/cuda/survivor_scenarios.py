@@ -22,11 +22,11 @@ from torchft.coordination import LighthouseServer
 from slurm_ft.run_folder import jit_files
 from slurm_ft.train import hooks
 from slurm_ft.train.patches import process_groups
-from slurm_ft.train.recovery.jit import buffers, store
 from slurm_ft.train.replicas import guarded_group, survivors, watching
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import connections
 from slurm_ft.train.runtime.stopping import nccl_errors
+from slurm_ft.train.single_replica.jit import buffers, store
 from tests.gpus.emulated.fork_server import FORK, die, exit_code, serve, start
 from tests.gpus.emulated.trainings import (
     LONG,

@@ -17,9 +17,9 @@ from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
-from slurm_ft.train.recovery.jit import buffers, device_reads, store
 from slurm_ft.train.replicas import nccl, survivors, watchdog
 from slurm_ft.train.replicas.healing import barrier
+from slurm_ft.train.single_replica.jit import buffers, device_reads, store
 from slurm_ft.train.state.errors import InvalidState
 from tests.gpus.emulated.fork_server import FORK
 from tests.gpus.emulated.trainings import TIMEOUT, Training, assert_checkpoint_holds, open_store, port_of, two_ranks

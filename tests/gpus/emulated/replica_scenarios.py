@@ -14,9 +14,9 @@ from torchft.coordination import LighthouseServer
 from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.replicas.optimizer import sync_step
-from slurm_ft.train.runtime.communication.exchange import ByteExchange
-from slurm_ft.train.state.parallelism import find_sources
-from slurm_ft.train.state.rank_state import RankState
+from slurm_ft.train.single_replica.jit.exchange import ByteExchange
+from slurm_ft.train.single_replica.state.parallelism import find_sources
+from slurm_ft.train.single_replica.state.rank_state import RankState
 from tests.gpus.emulated.fork_server import FORK
 from tests.gpus.emulated.trainings import open_store, port_of, two_ranks
 

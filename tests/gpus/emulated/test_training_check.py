@@ -59,7 +59,7 @@ FAULTS = {
 }
 """The parameters move during a snapshot; the ranks meet on the device of offloaded weights; each snapshot blocks the
 training, and does not count that time."""
-FAULTY_FOLDER = "train/recovery/memory"
+FAULTY_FOLDER = "train/single_replica/memory"
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -13,10 +13,10 @@ from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ft
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
-from slurm_ft.train.recovery import journal
-from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.jit import store
-from slurm_ft.train.state.parallelism import find_sources
+from slurm_ft.train.single_replica import journal
+from slurm_ft.train.single_replica.catalog import Catalog
+from slurm_ft.train.single_replica.jit import store
+from slurm_ft.train.single_replica.state.parallelism import find_sources
 from tests.gpus.emulated.fork_server import FORK
 
 TIMEOUT = 60

@@ -13,13 +13,12 @@ transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
 from slurm_ft.train import notices  # noqa: E402
-from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
-from slurm_ft.train.adapters import protector  # noqa: E402
-from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
-from slurm_ft.train.recovery import saver  # noqa: E402
-from slurm_ft.train.recovery.jit import trigger  # noqa: E402
+from slurm_ft.train.recovery import saver, trigger  # noqa: E402
 from slurm_ft.train.runtime import automatic, progress  # noqa: E402
 from slurm_ft.train.runtime.monitors import protection  # noqa: E402
+from slurm_ft.train.single_replica.adapters import lightning as lightning_adapter  # noqa: E402
+from slurm_ft.train.single_replica.adapters import protector  # noqa: E402
+from slurm_ft.train.single_replica.adapters import trainer as trainer_adapter  # noqa: E402
 
 STEPS = 10
 SAVE_EVERY = 5

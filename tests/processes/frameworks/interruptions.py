@@ -4,7 +4,7 @@ import pytest
 
 from tests.processes.frameworks import in_process
 
-from slurm_ft.train.recovery.jit import trigger  # isort: skip
+from slurm_ft.train.recovery import trigger  # isort: skip
 from slurm_ft.train.runtime import refusal  # isort: skip
 
 

@@ -10,9 +10,9 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
-from slurm_ft.train.adapters import protector  # noqa: E402
-from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
-from slurm_ft.train.adapters.trainer_replay import TrainerReplay  # noqa: E402
+from slurm_ft.train.single_replica.adapters import protector  # noqa: E402
+from slurm_ft.train.single_replica.adapters import trainer as trainer_adapter  # noqa: E402
+from slurm_ft.train.single_replica.adapters.trainer_replay import TrainerReplay  # noqa: E402
 from tests.processes.frameworks import in_process  # noqa: E402
 from tests.processes.frameworks.in_process import FAILS_AFTER, SAVE_EVERY, SCRIPTS, STEPS, Killed, for_scripts  # noqa: E402
 

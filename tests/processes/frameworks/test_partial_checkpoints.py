@@ -10,7 +10,7 @@ from tests.processes.frameworks.in_process import for_scripts, torch, transforme
 from tests.processes.frameworks.interruptions import healed, lose_all_ranks
 from tests.processes.frameworks.script_variants import Annealed, lightning_training
 
-from slurm_ft.train.adapters import checkpoint_files  # isort: skip
+from slurm_ft.train.single_replica.adapters import checkpoint_files  # isort: skip
 from slurm_ft.train.recovery import saver  # isort: skip
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]

@@ -17,18 +17,20 @@ from torch.utils.data import DataLoader  # noqa: E402
 
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train import notices  # noqa: E402
-from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
-from slurm_ft.train.patches import ddp  # noqa: E402
-from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402
+from slurm_ft.train.recovery import resume, trigger  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
-from slurm_ft.train.recovery.jit import shares, store, trigger  # noqa: E402
-from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
-from slurm_ft.train.recovery.memory import snapshots  # noqa: E402
-from slurm_ft.train.recovery.stored_states import StoredStates  # noqa: E402
 from slurm_ft.train.runtime import progress  # noqa: E402
-from slurm_ft.train.state import data_position, rank_state  # noqa: E402
+from slurm_ft.train.single_replica import catalog, journal, room  # noqa: E402
+from slurm_ft.train.single_replica.adapters import checkpoint_files, protector  # noqa: E402
+from slurm_ft.train.single_replica.jit import shares, store  # noqa: E402
+from slurm_ft.train.single_replica.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.single_replica.memory import snapshots  # noqa: E402
+from slurm_ft.train.single_replica.patches import ddp  # noqa: E402
+from slurm_ft.train.single_replica.state import rank_state  # noqa: E402
+from slurm_ft.train.single_replica.state.parallelism import find_sources  # noqa: E402
+from slurm_ft.train.single_replica.stored_states import StoredStates  # noqa: E402
+from slurm_ft.train.state import data_position  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
-from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,8 @@ from tests.processes.frameworks.script_variants import lightning_training, with_
 from slurm_ft.run_folder.submission import Submission  # isort: skip
 from slurm_ft.train import notices  # isort: skip
 from slurm_ft.train.recovery.resume import Recovery  # isort: skip
-from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes  # isort: skip
+from slurm_ft.train.state import fingerprint, tensor_bytes  # isort: skip
+from slurm_ft.train.single_replica.state import rank_state  # isort: skip
 from slurm_ft.train.state.errors import InvalidState  # isort: skip
 
 pytestmark = pytest.mark.filterwarnings("ignore")

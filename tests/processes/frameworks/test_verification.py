@@ -18,8 +18,8 @@ from tests.processes.frameworks.interruptions import Refused, healed, kill, lose
 from tests.processes.frameworks.script_variants import Annealed, lightning_training, with_hook
 
 from slurm_ft.train import notices  # isort: skip
-from slurm_ft.train.adapters import script_attributes  # isort: skip
-from slurm_ft.train.recovery import opening  # isort: skip
+from slurm_ft.train.single_replica.adapters import script_attributes  # isort: skip
+from slurm_ft.train.single_replica import opening  # isort: skip
 from slurm_ft.train.state import datasets, fingerprint  # isort: skip
 from slurm_ft.util import private  # isort: skip
 

@@ -11,13 +11,14 @@ torch = pytest.importorskip("torch")
 
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train import notices  # noqa: E402
-from slurm_ft.train.adapters import trainer_log  # noqa: E402
-from slurm_ft.train.adapters.protector import StatefulFunctions  # noqa: E402
-from slurm_ft.train.recovery import catalog, journal, step_state  # noqa: E402
-from slurm_ft.train.recovery.jit import shares, store  # noqa: E402
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
-from slurm_ft.train.state import codec, rank_state  # noqa: E402
-from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
+from slurm_ft.train.single_replica import catalog, journal, step_state  # noqa: E402
+from slurm_ft.train.single_replica.adapters import trainer_log  # noqa: E402
+from slurm_ft.train.single_replica.adapters.protector import StatefulFunctions  # noqa: E402
+from slurm_ft.train.single_replica.jit import shares, store  # noqa: E402
+from slurm_ft.train.single_replica.state import rank_state  # noqa: E402
+from slurm_ft.train.single_replica.state.parallelism import find_sources  # noqa: E402
+from slurm_ft.train.state import codec  # noqa: E402
 
 
 @pytest.fixture(autouse=True)

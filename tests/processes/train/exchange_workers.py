@@ -29,7 +29,7 @@ def exchanges():
     import torch
     import torch.distributed as dist
 
-    from slurm_ft.train.runtime.communication.exchange import HEADER, ByteExchange
+    from slurm_ft.train.single_replica.jit.exchange import HEADER, ByteExchange
 
     rank = join()
     held = [rank % 2, rank % 2 + 2, rank % 2 + 4]
@@ -58,9 +58,9 @@ def saves_alone(folder, resumes):
     import torch.distributed as dist
 
     from slurm_ft.train import keep
-    from slurm_ft.train.recovery.jit.store import JitStore
     from slurm_ft.train.runtime import automatic
     from slurm_ft.train.runtime.monitors import weights
+    from slurm_ft.train.single_replica.jit.store import JitStore
 
     rank = join()
     automatic.replica_size = dist.get_world_size()

@@ -15,13 +15,14 @@ from slurm_ft.keeper import server, store
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train import notices
 from slurm_ft.train.events import Publisher
-from slurm_ft.train.recovery import pending_checkpoint, room
-from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import JournaledTraining
-from slurm_ft.train.recovery.memory import slices, snapshot_slots, snapshot_store
-from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
+from slurm_ft.train.recovery import pending_checkpoint
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.single_replica import room
+from slurm_ft.train.single_replica.catalog import Catalog
+from slurm_ft.train.single_replica.journal import JournaledTraining
+from slurm_ft.train.single_replica.memory import slices, snapshot_slots, snapshot_store
+from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.state.training_state import TrainingState
 
 SECONDS = 60.0

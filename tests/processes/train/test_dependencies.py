@@ -6,7 +6,7 @@ import sys
 PROGRAM = """
 import sys
 sys.modules.update(dict.fromkeys(["click", "cloudpickle", "submitit", "torchft", "xxhash", "zmq"]))
-import slurm_ft.train.kept, slurm_ft.train.adapters.protector
+import slurm_ft.train.kept, slurm_ft.train.single_replica.adapters.protector
 """
 
 

@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture
 def partners_of():
-    from slurm_ft.train.runtime.communication.exchange import partners_of
+    from slurm_ft.train.single_replica.jit.exchange import partners_of
 
     return partners_of
 

@@ -10,7 +10,7 @@ from torch.distributed.fsdp import fully_shard
 
 from slurm_ft import env
 from slurm_ft.train.kept import keep
-from slurm_ft.train.state import parallelism
+from slurm_ft.train.single_replica.state import parallelism
 from tests.processes.train.fake_keeper import keeper, train  # noqa: F401
 
 

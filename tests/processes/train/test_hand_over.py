@@ -12,9 +12,9 @@ pytest.importorskip("torch")
 
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
-from slurm_ft.train.recovery.jit import hand_over, targets
-from slurm_ft.train.recovery.jit.hand_over import HandOver, Ring
-from slurm_ft.train.recovery.jit.targets import KeeperLost, StorageTarget
+from slurm_ft.train.single_replica.jit import hand_over, targets
+from slurm_ft.train.single_replica.jit.hand_over import HandOver, Ring
+from slurm_ft.train.single_replica.jit.targets import KeeperLost, StorageTarget
 from slurm_ft.util import durable
 from tests.support.waiting import STARTUP
 

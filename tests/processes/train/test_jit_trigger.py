@@ -9,7 +9,7 @@ import replicas
 
 
 def terminated_rank(checkpoint):
-    from slurm_ft.train.recovery.jit import trigger
+    from slurm_ft.train.recovery import trigger
 
     def write(tick, stop):
         return 1, checkpoint.write_text("state")
@@ -30,7 +30,7 @@ def test_sigterm_is_delayed_until_the_checkpoint_is_written(tmp_path):
 
 @pytest.mark.parametrize(("to_storage", "keeper"), [(False, "socket"), (True, "")])
 def test_agent_can_have_the_checkpoint_bypass_the_keeper(monkeypatch, to_storage, keeper):
-    from slurm_ft.train.recovery.jit import trigger
+    from slurm_ft.train.recovery import trigger
     from slurm_ft.train.runtime import keeper_request, progress
 
     used = []

@@ -14,8 +14,8 @@ import torch
 
 from slurm_ft import env
 from slurm_ft.train.kept import Kept, keep
-from slurm_ft.train.recovery.memory import live_store, selection, snapshots
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
+from slurm_ft.train.single_replica.memory import live_store, selection, snapshots
 from slurm_ft.train.state.tensor_layout import Entry
 from slurm_ft.train.state.training_state import TrainingState, counts_on_host
 from tests.processes.train import fake_keeper

@@ -16,12 +16,12 @@ from slurm_ft import native
 from slurm_ft.keeper.memory_format import COPIES, PAGE, TENSORS
 from slurm_ft.train.recovery import resume
 from slurm_ft.train.recovery.candidate import Candidate
-from slurm_ft.train.recovery.memory import selection
-from slurm_ft.train.recovery.memory.live import Live
-from slurm_ft.train.recovery.memory.live_store import overlapping
-from slurm_ft.train.recovery.memory.mapping import KeptMemory
-from slurm_ft.train.recovery.memory.snapshots import Snapshot, SnapshotBuffer
-from slurm_ft.train.state.checksums import KINDS, checksum, verify_checksum
+from slurm_ft.train.single_replica.memory import selection
+from slurm_ft.train.single_replica.memory.live import Live
+from slurm_ft.train.single_replica.memory.live_store import overlapping
+from slurm_ft.train.single_replica.memory.mapping import KeptMemory
+from slurm_ft.train.single_replica.memory.snapshots import Snapshot, SnapshotBuffer
+from slurm_ft.train.single_replica.state.checksums import KINDS, checksum, verify_checksum
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.tensor_layout import ALIGNMENT, MemoryLayout, digest, plan

@@ -15,7 +15,7 @@ import torch
 from slurm_ft.keeper import server
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy, SnapshotStore
+from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy, SnapshotStore
 from slurm_ft.train.state.training_state import TrainingState
 
 

@@ -18,8 +18,8 @@ from slurm_ft.train.recovery import last_save
 from slurm_ft.train.runtime import automatic, managers, progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import sigterm
+from slurm_ft.train.single_replica.state.epochs import Epochs
 from slurm_ft.train.state.data_position import DataPosition
-from slurm_ft.train.state.epochs import Epochs
 from tests.support.waiting import wait_until
 
 BATCHES = 6

@@ -18,14 +18,14 @@ from slurm_ft.keeper.memory_format import RECORD, WORD, Parts
 from slurm_ft.run_folder import jit_files
 from slurm_ft.train import notices
 from slurm_ft.train.recovery.candidate import JIT, NEIGHBOR, SNAPSHOT
-from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import JournaledTraining
-from slurm_ft.train.recovery.memory import slices, snapshot_store, snapshots, stored
-from slurm_ft.train.recovery.memory.slices import Slices
-from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
-from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
-from slurm_ft.train.state import parallelism
-from slurm_ft.train.state.checksums import checksum
+from slurm_ft.train.single_replica.catalog import Catalog
+from slurm_ft.train.single_replica.journal import JournaledTraining
+from slurm_ft.train.single_replica.memory import slices, snapshot_store, snapshots, stored
+from slurm_ft.train.single_replica.memory.slices import Slices
+from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
+from slurm_ft.train.single_replica.memory.snapshots import SnapshotBuffer
+from slurm_ft.train.single_replica.state import parallelism
+from slurm_ft.train.single_replica.state.checksums import checksum
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.tensor_layout import plan

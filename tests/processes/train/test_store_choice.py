@@ -4,8 +4,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from slurm_ft.train.kept import StoreSetup, choose_stores
-from slurm_ft.train.recovery.memory.snapshot_store import SnapshotPolicy
+from slurm_ft.train.single_replica.keep import StoreSetup, choose_stores
+from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
 
 PLAIN = StoreSetup(
     modes=frozenset(),

@@ -10,10 +10,10 @@ import torch
 
 from slurm_ft import env
 from slurm_ft.train.recovery.candidate import NEIGHBOR
-from slurm_ft.train.recovery.catalog import Catalog
-from slurm_ft.train.recovery.journal import JournaledTraining
-from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
-from slurm_ft.train.recovery.memory.stored import StoredSnapshots
+from slurm_ft.train.single_replica.catalog import Catalog
+from slurm_ft.train.single_replica.journal import JournaledTraining
+from slurm_ft.train.single_replica.memory.snapshots import SnapshotBuffer
+from slurm_ft.train.single_replica.memory.stored import StoredSnapshots
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.tensor_layout import plan
 from tests.unit.keeper.storing_cluster import cluster  # noqa: F401

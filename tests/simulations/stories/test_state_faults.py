@@ -16,7 +16,7 @@ pytest.importorskip("torch")
 import torch
 
 from slurm_ft.core.events import Kind
-from slurm_ft.train.recovery.jit import shares
+from slurm_ft.train.single_replica.jit import shares
 from slurm_ft.util import syscalls
 from slurm_ft.util.processes import raise_open_file_limit
 from tests.simulations.virtual.cluster import seed_offset

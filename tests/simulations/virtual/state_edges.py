@@ -26,11 +26,11 @@ from slurm_ft.keeper import address, pieces, server, store
 from slurm_ft.keeper.network import Listener
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import import_hooks, observer, torch_internals
-from slurm_ft.train.recovery.jit import hand_over
-from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.runtime import timeouts
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.stopping import sigterm
+from slurm_ft.train.single_replica.jit import hand_over
+from slurm_ft.train.single_replica.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.state import rng
 from slurm_ft.util import capacity, procfs, syscalls
 from tests.simulations.virtual import distributed, stdlib

@@ -12,8 +12,10 @@ import sys
 from collections.abc import Sequence
 from types import CodeType, ModuleType
 
-MODULES = ("notices", "patches.observer", "recovery", "runtime", "world")
+MODULES = ("notices", "patches.observer", "recovery", "runtime", "single_replica", "world")
 """Modules and packages of slurm_ft.train."""
+UNUSED = tuple(f"slurm_ft.train.single_replica.{name}" for name in ("adapters", "patches", "presets"))
+"""No virtual rank runs these, but another test may have imported them."""
 
 
 def _variable(statement: ast.stmt) -> str:
@@ -45,7 +47,8 @@ class Variables:
     def __init__(self, modules: tuple[str, ...] = MODULES, attributes: Sequence[tuple[object, str]] = ()) -> None:
         prefixes = tuple(f"slurm_ft.train.{name}" for name in modules)
         # sys.modules lists a module after those that it imports.
-        self._modules = [module for name, module in list(sys.modules.items()) if name.startswith(prefixes)]
+        names = [name for name in list(sys.modules) if name.startswith(prefixes) and not name.startswith(UNUSED)]
+        self._modules = [sys.modules[name] for name in names]
         self._places = [(module, name) for module in self._modules for name in _initialization(module)[0]]
         self._places += attributes
         self._initial = [(place, name, getattr(place, name)) for place, name in attributes]

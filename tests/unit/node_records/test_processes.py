@@ -9,8 +9,9 @@ import pytest
 
 from slurm_ft.controller.services import node_records
 from slurm_ft.core.spec import HostSpec
+from slurm_ft.launch import marks
 from slurm_ft.launch.base import JobAllocation
-from slurm_ft.node_records import marks, store, writer
+from slurm_ft.node_records import store, writer
 from slurm_ft.node_records.record import DAY, parse
 from tests.support.histories import T0, History, write_run
 from tests.support.waiting import TIMEOUT, wait_until

@@ -3,7 +3,7 @@
 import pytest
 
 from slurm_ft.core.spec import HostSpec
-from slurm_ft.node_records import marks
+from slurm_ft.launch import marks
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.avoidance import exclude_options
 

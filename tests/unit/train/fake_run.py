@@ -13,13 +13,13 @@ from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train import notices
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
-from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.journal import SavedCheckpoint
 from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.single_replica import claiming
+from slurm_ft.train.single_replica.journal import SavedCheckpoint
 from slurm_ft.train.world import phase, processes, volatile
 from slurm_ft.train.world.identity import Identity, digest
 from slurm_ft.train.world.pins import Pins, Read, stamp_of

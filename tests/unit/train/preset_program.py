@@ -7,12 +7,12 @@ import pytest
 
 from slurm_ft.core.preset import find_checkpoint
 from slurm_ft.core.protection import Setup, StateDescription, assess
-from slurm_ft.train.presets import resume
-from slurm_ft.train.presets.journal import Journal, ProcessStart
-from slurm_ft.train.presets.resume_check import ResumeOptions
-from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.single_replica.presets import resume
+from slurm_ft.train.single_replica.presets.journal import Journal, ProcessStart
+from slurm_ft.train.single_replica.presets.resume_check import ResumeOptions
+from slurm_ft.train.single_replica.presets.watcher import Watcher
 from slurm_ft.util.kept_files import empty_if_linked
 
 

@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from slurm_ft.train.recovery import journal
-from slurm_ft.train.recovery.catalog import Catalog
+from slurm_ft.train.single_replica import journal
+from slurm_ft.train.single_replica.catalog import Catalog
 
 
 def test_manifest_needs_no_file_of_the_run(monkeypatch, tmp_path):

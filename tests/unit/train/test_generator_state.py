@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from slurm_ft.train import keep, kept
-from slurm_ft.train.state.rank_state import RankState
+from slurm_ft.train.single_replica.state.rank_state import RankState
 
 GENERATORS = {
     "random": random.Random,

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.adapters import resume_marker
 from slurm_ft.train.patches import observer
-from slurm_ft.train.recovery import claiming, journal
 from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.single_replica import claiming, journal
+from slurm_ft.train.single_replica.adapters import resume_marker
 from slurm_ft.train.world.volatile import mask
 from tests.unit.train.fake_run import PeerRefused
 

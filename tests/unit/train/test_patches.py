@@ -11,11 +11,12 @@ import pytest
 import slurm_ft.train
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.train import notices
-from slurm_ft.train.adapters import ADAPTERS
+from slurm_ft.train.hooks import ADAPTERS
 from slurm_ft.train.patches import observer, registry, status_page, torch, torchft, versions, wrapping
 
 TRAIN = Path(slurm_ft.train.__file__).parent
-PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/**/*.py"))
+PATCH_FILES = [*TRAIN.glob("patches/**/*.py"), *TRAIN.glob("single_replica/patches/*.py")]
+PATCH_SOURCE = "\n".join(file.read_text() for file in PATCH_FILES)
 PLAIN_CLASS = re.compile(r"^class (\w+):\n(?: .*\n|\n)*", re.MULTILINE)
 """A class without a base, which inherits no names from another package."""
 PLAIN_CLASSES = {name for file in TRAIN.rglob("*.py") for name in PLAIN_CLASS.findall(file.read_text())}
@@ -42,7 +43,7 @@ def test_registry_names_each_replaced_function():
     """`replace` checks that too, but CI does not run the patches for all versions."""
     calls = [
         node
-        for file in TRAIN.glob("patches/**/*.py")
+        for file in PATCH_FILES
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("wrap", "wrapped", "replace", "call_before")
     ]
@@ -236,7 +237,7 @@ def inherited_private_names(subclass):
 
 
 def test_only_patches_touch_upstream_internals():
-    files = [file for file in TRAIN.rglob("*.py") if TRAIN / "patches" not in file.parents]
+    files = [file for file in TRAIN.rglob("*.py") if file not in PATCH_FILES]
     assert [f"{file.relative_to(TRAIN)}:{node.lineno}" for file in files for node in violations(file.read_text())] == []
 
 

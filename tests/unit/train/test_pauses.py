@@ -7,7 +7,7 @@ import pytest
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.runtime.stopping import pause, sigterm
 
-moving = pytest.importorskip("slurm_ft.train.recovery.memory.moving")
+moving = pytest.importorskip("slurm_ft.train.single_replica.memory.moving")
 
 
 class Store(dict):

@@ -11,9 +11,9 @@ import pytest
 from slurm_ft import env
 from slurm_ft.core.preset import Preset, find_checkpoint
 from slurm_ft.settings.presets import bundled
-from slurm_ft.train.presets import activity, arguments, ending, files, resume, watcher
-from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Journal, ObservedCheckpoint, ProcessStart
 from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave
+from slurm_ft.train.single_replica.presets import activity, arguments, ending, files, resume, watcher
+from slurm_ft.train.single_replica.presets.journal import COMPLETE, FINISHED, Journal, ObservedCheckpoint, ProcessStart
 from tests.unit.train import preset_program
 from tests.unit.train.preset_program import PeerRefused, Program, read, statement, write
 
@@ -629,7 +629,7 @@ def test_position_of_a_blocked_thread_stays_and_that_of_a_working_one_moves():
 
 SAMPLES_AMID_GARBAGE = """
 import gc, threading
-from slurm_ft.train.presets.activity import position_of
+from slurm_ft.train.single_replica.presets.activity import position_of
 
 for threshold in range(1, 50):  # moves the collection through the allocations of the call
     gc.collect()

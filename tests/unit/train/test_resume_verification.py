@@ -9,8 +9,8 @@ import pytest
 from slurm_ft.core.preset import Preset
 from slurm_ft.train import notices
 from slurm_ft.train.patches import observer
-from slurm_ft.train.presets.resume_check import ResumeOptions
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.single_replica.presets.resume_check import ResumeOptions
 from tests.unit.train.preset_program import PeerRefused, Program, outside_a_rank, read, statement  # noqa: F401
 
 torch = pytest.importorskip("torch")

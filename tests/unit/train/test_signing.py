@@ -18,9 +18,8 @@ from slurm_ft.train import signing
 from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter
-from slurm_ft.train.recovery.jit import requests
 from slurm_ft.train.replicas import collectives
-from slurm_ft.train.runtime.communication import exchange
+from slurm_ft.train.single_replica.jit import exchange, requests
 
 CPU = torch.device("cpu")
 PACKAGE = Path(slurm_ft.__file__).parent
@@ -45,32 +44,32 @@ REVIEWED = {
     "mesh/worker.py": (3, AUTHENTICATED),
     "run_folder/event_log.py": (1, FILE),
     "submit/job_entry.py": (1, FILE),
-    "train/adapters/trainer_log.py": (1, KEPT),
+    "train/single_replica/adapters/trainer_log.py": (1, KEPT),
     "train/data/stream.py": (1, POSITION),
     "train/patches/deferred_server.py": (1, NO_PICKLE),
-    "train/patches/lightning.py": (1, SIGNED),
+    "train/single_replica/patches/lightning.py": (1, SIGNED),
     "train/patches/titan/engine/checkpoint.py": (1, SIGNED),
     "train/recovery/checkpoint_writer.py": (1, SIGNED),
-    "train/recovery/disk.py": (1, FILE),
-    "train/recovery/jit/requests.py": (2, SIGNED),
-    "train/recovery/jit/shares.py": (1, NO_PICKLE),
-    "train/recovery/jit/store.py": (6, KEPT),
+    "train/single_replica/disk.py": (1, FILE),
+    "train/single_replica/jit/requests.py": (2, SIGNED),
+    "train/single_replica/jit/shares.py": (1, NO_PICKLE),
+    "train/single_replica/jit/store.py": (6, KEPT),
     "train/recovery/last_save.py": (1, SIGNED),
-    "train/recovery/memory/slices.py": (1, NO_PICKLE),
-    "train/recovery/script_checkpoints.py": (2, KEPT),
-    "train/recovery/step_state.py": (1, KEPT),
+    "train/single_replica/memory/slices.py": (1, NO_PICKLE),
+    "train/single_replica/script_checkpoints.py": (2, KEPT),
+    "train/single_replica/step_state.py": (1, KEPT),
     "train/replicas/healing/transport/pickled.py": (1, SIGNED),
     "train/replicas/manager.py": (1, AUTHENTICATED),
     "train/replicas/optimizer/checkpoints.py": (3, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/communication/collectives.py": (3, SIGNED),
-    "train/runtime/communication/exchange.py": (1, SIGNED),
+    "train/single_replica/jit/exchange.py": (1, SIGNED),
     "train/runtime/communication/step_agreement.py": (2, NO_PICKLE),
     "train/state/codec.py": (1, UTILITY),
     "train/state/data_position.py": (1, KEPT),
     "train/state/module_state.py": (3, KEPT),
-    "train/state/rank_state.py": (5, KEPT),
+    "train/single_replica/state/rank_state.py": (5, KEPT),
     "train/state/tensor_bytes.py": (2, UTILITY),
     "train/state/training_state.py": (2, KEPT),
     "train/titan/config_pickle.py": (1, FILE),

@@ -6,8 +6,8 @@ import random
 import pytest
 
 from slurm_ft.keeper.protocol import Room
-from slurm_ft.train.recovery.memory.budget import MemoryRequest, decide
-from slurm_ft.train.recovery.memory.schedule import SnapshotSchedule, SnapshotStatus
+from slurm_ft.train.single_replica.memory.budget import MemoryRequest, decide
+from slurm_ft.train.single_replica.memory.schedule import SnapshotSchedule, SnapshotStatus
 
 GB = 10**9
 

@@ -16,8 +16,8 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import EventLog, Follower
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
-from slurm_ft.train.adapters.checkpoint_files import is_written, written_step
-from slurm_ft.train.presets.journal import Journal, ProcessStart
+from slurm_ft.train.single_replica.adapters.checkpoint_files import is_written, written_step
+from slurm_ft.train.single_replica.presets.journal import Journal, ProcessStart
 from slurm_ft.util import coherence, storage
 from slurm_ft.util.files import read_json, write_json
 from tests.support.histories import History, write_run

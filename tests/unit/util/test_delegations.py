@@ -13,10 +13,10 @@ from slurm_ft.agent.compile_cache import CompileCache
 from slurm_ft.run_folder import jit_files, lease
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.train import last_save
-from slurm_ft.train.presets import files as preset_files
-from slurm_ft.train.presets.journal import Journal
-from slurm_ft.train.recovery.journal import JournalEntry
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.train.single_replica.journal import JournalEntry
+from slurm_ft.train.single_replica.presets import files as preset_files
+from slurm_ft.train.single_replica.presets.journal import Journal
 from slurm_ft.train.world.processes import ProcessLog
 from slurm_ft.util import coherence, durable, private
 from slurm_ft.util.files import read_json, read_log, read_number

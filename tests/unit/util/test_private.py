@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.submit.job_entry import load_submission
-from slurm_ft.train.patches.lightning import trusting
+from slurm_ft.train.single_replica.patches.lightning import trusting
 from slurm_ft.util import private
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes the owner of files")

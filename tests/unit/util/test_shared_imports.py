@@ -21,7 +21,7 @@ SHARED_MODULES = (
     "train.bootstrap",
     "train.hooks",
     "train.preload.start",
-    "train.presets.start",
+    "train.single_replica.presets.start",
     "train.world.start",
 )
 

@@ -14,12 +14,12 @@ from math import inf
 from typing import Any, Protocol
 
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.recovery.memory.pinning import host_buffer
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.sync_state import SyncPhase, SyncState
 from slurm_ft.train.state.codec import serialize
+from slurm_ft.train.state.pinning import host_buffer
 from slurm_ft.train.state.tensor_bytes import is_plain
 from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.statistics import median_low

@@ -1,0 +1,1 @@
+"""What depends on the internals of DDP, Trainer and Lightning. The rules and the registry are in train/patches/."""

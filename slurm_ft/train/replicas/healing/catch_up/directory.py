@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import queue
 import threading
@@ -75,7 +74,8 @@ class Directory:
         self.rank = int(environ.get("RANK") or 0)
         replicas = int(environ.get(env.NUM_REPLICA_GROUPS) or 1)
         self.others = [(self.replica + offset) % replicas for offset in range(1, replicas)]
-        self.candidates = self.others[:: len(self.others) // MAX_CANDIDATES or 1][:MAX_CANDIDATES]
+        stride = max(len(self.others) // MAX_CANDIDATES, 1)
+        self.candidates = self.others[::stride][:MAX_CANDIDATES]
         self._paths = RunPaths(environ[env.RUN])
         self._session = session_id(self._paths.root)
         self._addresses: dict[tuple[int, int], str] = {}
@@ -84,6 +84,7 @@ class Directory:
         return self._paths.peers / f"{replica}.{rank}"
 
     def publish(self) -> None:
+        """Writes this rank's address to the run folder."""
         try:
             self._paths.peers.mkdir(exist_ok=True)
             write_atomic(self._file(self.replica, self.rank), f"{self.transport.metadata()} {self._session}")
@@ -98,13 +99,18 @@ class Directory:
 
     def ask(self, replica: int, rank: int | None = None, **request: Any) -> PeerStatus | None:
         """Returns the status of a rank, by default of the one with this rank's number. None if it does not respond."""
-        key = replica, self.rank if rank is None else rank
-        with contextlib.suppress(OSError, TransportError, TypeError):
-            address = self._addresses.pop(key, None) or self._read_address(*key)
+        if rank is None:
+            rank = self.rank
+        try:
+            # An address is remembered only while it responds, because a restarted rank has a new one.
+            address = self._addresses.pop((replica, rank), None)
+            if address is None:
+                address = self._read_address(replica, rank)
             status = PeerStatus(**self.transport.query(address, request))
-            self._addresses[key] = address
-            return status
-        return None
+        except (OSError, TransportError, TypeError):  # TypeError: the response is no status
+            return None
+        self._addresses[replica, rank] = address
+        return status
 
     def ask_all(self, replicas: Iterable[int], **request: Any) -> Iterator[PeerStatus]:
         """Yields the statuses as they arrive, so that a caller need not wait for a lost node."""
@@ -120,13 +126,22 @@ class Directory:
         threads = [threading.Thread(target=ask, args=(replica,), daemon=True) for replica in replicas]
         for thread in threads:
             thread.start()
-        yield from filter(None, (responses.get() for _ in threads))
+        for _ in threads:
+            response = responses.get()
+            if response is not None:
+                yield response
 
     def training_peers(self, **request: Any) -> Iterator[PeerStatus]:
+        """Yields the statuses of the candidates that are training, as they arrive."""
         return (peer for peer in self.ask_all(self.candidates, **request) if peer.training)
 
     def transfer_is_moving(self, ranks: int) -> bool:
         """Returns whether any of the `ranks` ranks of a healing replica is receiving state."""
-        healing = (peer.replica for peer in self.ask_all([self.replica, *self.others]) if peer.healing)
-        statuses = (self.ask(replica, rank) for replica in healing for rank in range(ranks))
-        return any(status and status.receiving for status in statuses)
+        for peer in self.ask_all([self.replica, *self.others]):
+            if not peer.healing:
+                continue
+            for rank in range(ranks):
+                status = self.ask(peer.replica, rank)
+                if status is not None and status.receiving:
+                    return True
+        return False

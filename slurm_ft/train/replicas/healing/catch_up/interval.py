@@ -48,6 +48,7 @@ class Interval:
         return {name: local_shard(tensor) for name, tensor in tensors.items()}
 
     def local_tensors(self) -> list[torch.Tensor]:
+        """Returns all tensors that differ between replicas."""
         weights = [local_shard(parameter) for part in self._parts for parameter in part.module.parameters()]
         return [*self.tensors_to_copy().values(), *weights]
 

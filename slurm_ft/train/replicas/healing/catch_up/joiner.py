@@ -11,14 +11,17 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from slurm_ft import env
 from slurm_ft.train.patches.torch_internals import runs_collective
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import lighthouse
+from slurm_ft.train.replicas.healing.catch_up.copies import copy_name
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.healing.catch_up.owner import CatchUpManager
 from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Prefetch
-from slurm_ft.train.replicas.healing.catch_up.provider import CatchUpManager, copy_name
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.collectives import LONG_WAIT, ReplicaGroup
@@ -72,7 +75,9 @@ class Joiner:
     def needs_warm_up(self) -> bool:
         """Returns whether to discard one training step, so that peers do not wait for its compilation."""
         peer = self.leading_peer()
-        return peer is not None and (self._is_behind(peer) or self.peer_interval >= MIN_OVERLAP)
+        if peer is None:
+            return False
+        return self._is_behind(peer) or self.peer_interval >= MIN_OVERLAP
 
     def _is_behind(self, peer: PeerStatus) -> bool:
         return bool(peer.step > self._owner.current_step())
@@ -102,7 +107,10 @@ class Joiner:
 
         def is_in_later_pass(donor: PeerStatus) -> bool:
             """Returns whether the prefetch of a later step has begun, or the donor is two steps further anyway."""
-            return prefetch.begun == donor.step > peer.step or donor.step > peer.step + 1
+            steps_further = donor.step - peer.step
+            if steps_further == 1:
+                return prefetch.begun == donor.step
+            return steps_further > 1
 
         if self._owner.computes_before_quorum:  # an earlier request would get the quorum of the pass that is under way
             self._wait_until(is_in_later_pass)
@@ -112,36 +120,47 @@ class Joiner:
         peer = self.leading_peer()
         if peer is None:
             return
-        lag = interval.steps_left - 1 - max(peer.steps_left, 0)  # training steps for which the peers would wait
-        if self._is_behind(peer):
-            interval.sync.skip_to_sync()  # the heal discards this replica's work
-        elif lag * peer.step_seconds > MAX_LAG and not _all_replicas_required():
-            interval.sync.local_step += lag
+        self._align_interval(interval, peer)
         if interval.steps_left > 1 or self.peer_interval < MIN_OVERLAP:
             return
-        if self._is_behind(peer) and self._can_prefetch() and self._fetch_local_state(interval):
-            self._transport.has_local_state = True
-            self._owner.receive_in_place()
-            prefetch = self._start_prefetch()
-            first = max((donor.step for donor in self._poll_donors()), default=0)
-
-            def is_ready(donor: PeerStatus) -> bool:
-                """Returns whether the prefetch is complete, or the donor has passed another sync step.
-
-                If a whole interval is too short for the shared state, the peers wait once for the remainder.
-                """
-                return prefetch.completed == donor.step or donor.step > first
-
-            self._wait_until(is_ready)
-            self._ranks.barrier()  # or rank 0 would make the peers wait for the transfer of a slower rank
-            self._wait_until(lambda donor: _is_due(donor) and is_ready(donor))
+        prefetches = self._is_behind(peer) and self._can_prefetch()
+        if prefetches and self._fetch_local_state(interval):
+            self._fetch_shared_state_until_due()
         else:
             self._wait_until(_is_due)
+
+    def _align_interval(self, interval: Interval, peer: PeerStatus) -> None:
+        """Skips the training steps that a heal would discard, or for which the peers would wait too long."""
+        if self._is_behind(peer):
+            interval.sync.skip_to_sync()
+            return
+        lag = interval.steps_left - 1 - max(peer.steps_left, 0)  # training steps for which the peers would wait
+        if lag * peer.step_seconds > MAX_LAG and not _all_replicas_required():
+            interval.sync.local_step += lag
+
+    def _fetch_shared_state_until_due(self) -> None:
+        """Prefetches the shared state once this rank has the local one. Returns when it is to request its quorum."""
+        self._transport.has_local_state = True
+        self._owner.receive_in_place()
+        prefetch = self._start_prefetch()
+        first_step = max((donor.step for donor in self._poll_donors()), default=0)
+
+        def is_ready(donor: PeerStatus) -> bool:
+            """Returns whether the prefetch is complete, or the donor has passed another sync step.
+
+            If a whole interval is too short for the shared state, the peers wait once for the remainder.
+            """
+            return prefetch.completed == donor.step or donor.step > first_step
+
+        self._wait_until(is_ready)
+        self._ranks.barrier()  # or rank 0 would make the peers wait for the transfer of a slower rank
+        self._wait_until(lambda donor: _is_due(donor) and is_ready(donor))
 
     def _poll_donors(self, **request: Any) -> list[PeerStatus]:
         """Returns the statuses of the donors, and chooses new donors if none is left."""
         peers = [peer for peer in self._directory.ask_all(self._donors, **request) if peer.training]
-        peers = peers or list(itertools.islice(self._directory.training_peers(), MAX_DONORS))
+        if not peers:
+            peers = list(itertools.islice(self._directory.training_peers(), MAX_DONORS))
         self._donors = [peer.replica for peer in peers]
         return peers
 
@@ -164,9 +183,11 @@ class Joiner:
 
     def on_quorum(self, heal: bool) -> None:
         """Arranges for the prefetch to end before the heal. It continues while the process group is configured."""
-        if self._prefetch and heal:
+        if self._prefetch is None:
+            return
+        if heal:
             self._transport.before_receive = self._prefetch.finish
-        elif self._prefetch:
+        else:
             self._prefetch.finish(cancel=True)
             self._prefetch = None
             self._transport.before_receive = None
@@ -189,19 +210,30 @@ class Joiner:
         if not peers or any(map(_is_blocked, peers)):
             return None
         donor = min(peers, key=lambda peer: peer.steps_left)  # the one that is ahead can spare the time for the copy
-        notice = NOTICE + sum(tensor.nbytes for tensor in interval.tensors_to_copy().values()) / ALLOCATION_RATE
-        return donor.replica, donor.training_steps + 1 + math.ceil(notice / max(donor.step_seconds, 0.001))
+        copy_bytes = sum(tensor.nbytes for tensor in interval.tensors_to_copy().values())
+        notice_seconds = NOTICE + copy_bytes / ALLOCATION_RATE
+        notice_steps = math.ceil(notice_seconds / max(donor.step_seconds, 0.001))
+        return donor.replica, donor.training_steps + 1 + notice_steps
 
-    def _fetch_copy(self, interval: Interval, replica: int, training_steps: int) -> bool:
-        """Overwrites this rank's local state with a donor's copy at `training_steps`. Returns whether it succeeded."""
+    def _wait_for_copy(self, replica: int, training_steps: int) -> PeerStatus | None:
+        """Requests a copy until the donor has passed `training_steps`. Returns its status if it has taken the copy."""
         donor: PeerStatus | None = None
 
         def has_copied_or_left(_: PeerStatus) -> bool:
             nonlocal donor
             donor = self._directory.ask(replica, copy=training_steps)
-            return donor is None or not donor.training or donor.training_steps >= training_steps
+            if donor is None or not donor.training:
+                return True
+            return donor.training_steps >= training_steps
 
-        if not self._wait_until(has_copied_or_left) or donor is None or not donor.copies.get(str(training_steps)):
+        if not self._wait_until(has_copied_or_left) or donor is None:
+            return None
+        return donor if donor.copies.get(str(training_steps)) else None
+
+    def _fetch_copy(self, interval: Interval, replica: int, training_steps: int) -> bool:
+        """Overwrites this rank's local state with a donor's copy at `training_steps`. Returns whether it succeeded."""
+        donor = self._wait_for_copy(replica, training_steps)
+        if donor is None:
             return False
         own = interval.tensors_to_copy()
         try:
@@ -211,11 +243,15 @@ class Joiner:
             return False
         finally:
             self._transport.forget_chunks()
-        if {name: value.shape for name, value in received.items()} != {name: own[name].shape for name in own}:
+        if _shapes(received) != _shapes(own):
             return False  # some parameters had no gradient in the first step, and have no optimizer state yet
         for name, tensor in own.items():
             tensor.copy_(received[name])  # does nothing for tensors that were received in place
         return True
+
+
+def _shapes(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Size]:
+    return {name: tensor.shape for name, tensor in tensors.items()}
 
 
 def _all_replicas_required() -> bool:

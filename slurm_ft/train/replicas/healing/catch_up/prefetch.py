@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
-from slurm_ft.train.replicas.healing.catch_up.provider import STATE
+from slurm_ft.train.replicas.healing.catch_up.offers import STATE
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 
 logger = logging.getLogger(__name__)
@@ -56,18 +56,22 @@ class Prefetch:
             self._finishing.wait(POLL_INTERVAL)
 
     def _fetch_newest(self, last: bool) -> None:
-        """The `last` request tells the donors that this rank needs no further offer."""
+        """Fetches the newest offer, unless this rank has it. The `last` request also cancels further offers."""
         peers = list(self._directory.ask_all(self._donors, prefetch=not last, joiner=self._directory.replica))
         # Asking a lost node takes seconds, so it is asked only once.
-        self._donors = [peer.replica for peer in peers] or self._directory.candidates
+        self._donors = [peer.replica for peer in peers]
+        if not peers:
+            self._donors = self._directory.candidates
+            return
         step = max((peer.offered for peer in peers if peer.offered is not None), default=None)
         if step is None or step == self.completed:
             return
         # Donors that have not made their offer yet join in when they do.
-        addresses = [peer.address for peer in sorted(peers, key=lambda peer: peer.offered != step)]
+        offering = [peer.address for peer in peers if peer.offered == step]
+        others = [peer.address for peer in peers if peer.offered != step]
         self.begun = step
         try:
-            self._directory.transport.prefetch(addresses, STATE, step, self._own)
+            self._directory.transport.prefetch(offering + others, STATE, step, self._own)
             self.completed = step
         except (TransportError, TimeoutError) as error:
             logger.info("the prefetch of sync step %d ended early: %s", step, error)

@@ -70,12 +70,21 @@ class HealBarrier:
             self._owner.report_error(error)
 
     def _is_needed(self, quorum: Any) -> bool:
+        """Returns whether a collective of this quorum could block a copy from the GPU that a member waits for."""
         blocks_the_gpu = torch.accelerator.is_available() and not survivors.is_gloo(self._view.process_group)
-        copies_on_demand = isinstance(self._view.transport, PeerTransport) and not self._view.transport.pickles_state
-        return blocks_the_gpu and copies_on_demand and quorum.replica_world_size > 1 and is_healing(quorum)
+        if not blocks_the_gpu:
+            return False
+        transport = self._view.transport
+        copies_on_demand = isinstance(transport, PeerTransport) and not transport.pickles_state
+        if not copies_on_demand:
+            return False
+        return bool(quorum.replica_world_size > 1 and is_healing(quorum))
 
     def _start_meeting(self, quorum: Any) -> futures.Future[Exception | None]:
-        """Uses a thread that can be left behind, because a request to a lost node's store cannot be interrupted."""
+        """Reports this rank's arrival, and returns a future that completes when all members have arrived.
+
+        It uses a thread that can be left behind, because a request to a lost node's store cannot be interrupted.
+        """
         meeting: futures.Future[Exception | None] = futures.Future()
         arguments = {
             "address": f"{quorum.store_address}/slurm-ft/heal/{quorum.quorum_id}/{self._view.rank}",
@@ -87,7 +96,7 @@ class HealBarrier:
         return meeting
 
     def _wait(self, meeting: futures.Future[Exception | None]) -> Exception | None:
-        """Returns the error that has ended the wait, if any."""
+        """Waits for the meeting. Returns the error that has ended the wait, if any."""
         timeouts = self._view.timeouts
         # A watchdog has its own limit, which adapts to the training.
         limit = math.inf if self._watchdog else timeouts.get("process_group", timeouts["timeout"])
@@ -102,7 +111,10 @@ class HealBarrier:
         return meeting.result()
 
     def _failure(self) -> Exception | None:
-        """A member whose heal fails aborts its group, and abort_relay.py then aborts this one."""
+        """Returns the error that would end the collective too, if any.
+
+        A member whose heal fails aborts its group, and abort_relay.py then aborts this one.
+        """
         if self._watched is not None and self._watched.aborted:
             return ConnectionAbortedError("a member of this quorum was lost")
         error: Exception | None = self._owner.errored() or self._view.process_group.errored()

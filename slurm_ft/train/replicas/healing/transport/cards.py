@@ -40,7 +40,7 @@ class PeerAddresses(NamedTuple):
         address, _, query = url.partition("?")
         scheme, _, rest = address.partition("://")
         host, _, port = rest.rpartition(":")
-        if scheme != SCHEME or not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        if scheme != SCHEME or not host or not _is_port(port):
             raise TransportError(f"the donor uses another transport: {url[:80]!r}")
         try:
             named = {name: IPv4Interface(text) for name, text in parse_qsl(query)}
@@ -50,32 +50,52 @@ class PeerAddresses(NamedTuple):
         return cls(host.removeprefix("[").removesuffix("]"), int(port), cards)
 
 
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and 0 < int(text) < 65536
+
+
 def allowed_cards(environ: Mapping[str, str], interfaces: Sequence[Interface]) -> list[Interface]:
     """Returns the interfaces that heals may use, or none if the default address is the only choice."""
-    chosen = environ.get(env.STATE_INTERFACE, "")
+    chosen = _chosen_by_user(environ)
     if chosen == "none" or len(interfaces) < 2:
         return []
-    gloo = environ.get(GLOO, "")
-    if not chosen and gloo and gloo != environ.get(env.DEFAULT_GLOO):
-        chosen = f"={gloo}"
-    # With RDMA, the names in this variable select only NCCL's bootstrap network, which is usually the slow one.
-    nccl = environ.get(SOCKET, "")
-    excluded = nccl if nccl.startswith("^") else "^"
     front_end = _front_end(environ)
-    cards = allowed_interfaces(chosen or excluded, interfaces, front_end)
+    pattern = _exclusions_of_nccl(environ) if chosen is None else chosen
+    cards = allowed_interfaces(pattern, interfaces, front_end or "")
     default_speed_is_known = any(interface.address == front_end for interface in interfaces)
-    if not chosen and not default_speed_is_known:  # as with IPv6: an ordinary card may well be slower
+    if chosen is None and not default_speed_is_known:  # as with IPv6: an ordinary card may well be slower
         cards = [card for card in cards if card.speed >= FABRIC_SPEED]
     # Among equals the front-end card comes last, because it also carries the job's other traffic.
     return sorted(cards, key=lambda card: card.address == front_end)
 
 
-def _front_end(environ: Mapping[str, str]) -> str:
-    """Returns the IPv4 address by which the job knows this node, or ''."""
+def _chosen_by_user(environ: Mapping[str, str]) -> str | None:
+    """Returns the pattern of the interfaces that the user has chosen for heals, or else for gloo."""
+    for_heals = environ.get(env.STATE_INTERFACE)
+    if for_heals:
+        return for_heals
+    for_gloo = environ.get(GLOO)
+    if for_gloo and for_gloo != environ.get(env.DEFAULT_GLOO):
+        return f"={for_gloo}"
+    return None
+
+
+def _exclusions_of_nccl(environ: Mapping[str, str]) -> str:
+    """Returns a pattern that allows all interfaces except those that are excluded for NCCL.
+
+    Names that are selected for NCCL do not count. With RDMA, they select only its bootstrap network, which is usually
+    the slow one.
+    """
+    pattern = environ.get(SOCKET, "")
+    return pattern if pattern.startswith("^") else "^"
+
+
+def _front_end(environ: Mapping[str, str]) -> str | None:
+    """Returns the IPv4 address by which the job knows this node, if it has one."""
     try:
         return socket.gethostbyname(own_address(environ))
     except OSError:
-        return ""
+        return None
 
 
 def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> tuple[list[Interface], list[Interface]]:
@@ -101,8 +121,11 @@ def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> 
 def counterpart(card: Interface, cards: Sequence[Interface], peer: PeerAddresses) -> Interface | None:
     """Returns the peer's card on the same rail as one of this node's `cards`: by subnet, name, and then position."""
     in_subnet = sorted(other for other in peer.cards if other.subnet == card.subnet)
-    namesake = next((other for other in in_subnet or peer.cards if other.name == card.name), None)
-    if namesake or not in_subnet:
-        return namesake
+    candidates = in_subnet if in_subnet else peer.cards
+    for other in candidates:
+        if other.name == card.name:
+            return other
+    if not in_subnet:
+        return None
     position = sorted(own for own in cards if own.subnet == card.subnet).index(card)
     return in_subnet[position % len(in_subnet)]

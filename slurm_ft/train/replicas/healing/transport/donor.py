@@ -23,6 +23,12 @@ logger = logging.getLogger(__name__)
 
 MAX_UNAUTHENTICATED = 64
 """The limit on connections that have not authenticated yet. Further ones are closed at once."""
+IN_QUORUM = ""
+"""Takes the place of an offer's name for the state that is served within the quorum."""
+
+
+class _NotServed(Exception):
+    """The donor does not have the state that a receiver has asked for. The message is sent to the receiver."""
 
 
 @dataclass
@@ -78,20 +84,20 @@ class Donor:
         self._changed = threading.Condition()  # guards what is served and who reads it; never held while sending
         self._served: ServedState | None = None
         self._offers: dict[str, ServedState] = {}
-        self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
+        self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or IN_QUORUM
         self._read_at: dict[str, float] = {}
         self.on_query: Callable[[dict[str, Any]], dict[str, Any]] = lambda _: {}
         self._failed_quorum: int | None = None
         self._unauthenticated = 0
         self._closed = False
-        family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
-        self._server = socket.create_server(
-            ("", 0), family=family, backlog=128, dualstack_ipv6=family == socket.AF_INET6
-        )
+        dualstack = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dualstack else socket.AF_INET
+        self._server = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=dualstack)
         self.port = int(self._server.getsockname()[1])
         threading.Thread(target=self._accept, name="slurm-ft donor", daemon=True).start()
 
     def allow(self, served: ServedState) -> None:
+        """Serves a state to the receivers of the current quorum, until `disallow`."""
         with self._changed:
             self._served = served
             self._changed.notify_all()
@@ -101,7 +107,7 @@ class Donor:
         with self._changed:
             served = self._served
             self._served = None
-            while readers := self._readers_of(""):
+            while readers := self._readers_of(IN_QUORUM):
                 oldest = min(readers, key=lambda connection: connection.active_at)
                 if time.monotonic() - oldest.active_at > self._stall:
                     logger.warning("disconnecting a peer that has fetched no data for %g s", self._stall)
@@ -120,6 +126,7 @@ class Donor:
         return [connection for connection, name in self._readers.items() if name == offer]
 
     def offer(self, name: str, served: ServedState) -> None:
+        """Serves a state outside the quorum, until `withdraw(name)`."""
         with self._changed:
             self._offers[name] = served
             self._changed.notify_all()
@@ -140,6 +147,7 @@ class Donor:
             return time.monotonic() if self._readers_of(name) else self._read_at.get(name, -inf)
 
     def close(self) -> None:
+        """Stops listening, and ends all offers and all waits for a state."""
         self._closed = True
         # A blocked accept() is woken by shutdown, not by close.
         with contextlib.suppress(OSError):
@@ -165,7 +173,8 @@ class Donor:
                 continue
             with self._changed:
                 accepted = self._unauthenticated < MAX_UNAUTHENTICATED
-                self._unauthenticated += accepted
+                if accepted:
+                    self._unauthenticated += 1
             if accepted:
                 threading.Thread(target=self._serve, args=(stream,), name="slurm-ft donor", daemon=True).start()
             else:
@@ -175,66 +184,84 @@ class Donor:
         with stream:
             connection = wire.Connection(stream, time.monotonic() + wire.HANDSHAKE_SECONDS, self._stall)
             try:
-                try:
-                    wire.server_handshake(connection, self._key)
-                    connection.deadline = inf
-                    request = connection.receive_message()
-                finally:
-                    with self._changed:
-                        self._unauthenticated -= 1
+                request = self._receive_request(connection)
                 self._handle_request(connection, request)
             except (PeerRefused, IndexError) as error:
                 logger.warning("rejected a peer: %s", error)
             except (TransportError, TimeoutError, OSError) as error:
                 logger.debug("a peer's connection ended: %s", error)
 
+    def _receive_request(self, connection: wire.Connection) -> dict[str, Any]:
+        """Authenticates a new connection, and returns its request."""
+        try:
+            wire.server_handshake(connection, self._key)
+            connection.deadline = inf
+            return connection.receive_message()
+        finally:
+            with self._changed:
+                self._unauthenticated -= 1
+
     def _handle_request(self, connection: wire.Connection, request: dict[str, Any]) -> None:
         if request.get("watch"):  # or `disallow` would wait for a connection that the receiver has replaced
             wire.watch_link(connection.stream)
         if "query" in request:
             connection.send_message(self.on_query(request["query"]))
-            return
+        else:
+            self._send_state(connection, request)
+
+    def _send_state(self, connection: wire.Connection, request: dict[str, Any]) -> None:
         try:
             step = int(request["step"])
             seconds = float(request["seconds"])
         except (KeyError, TypeError, ValueError):
             raise PeerRefused(f"malformed request: {str(request)[:100]}") from None
-        offer = str(request.get("offer", ""))
-        served = self._wait_for_state(connection, offer, step, min(seconds, self._timeout), request.get("quorum"))
-        if not isinstance(served, ServedState):
-            connection.send_message({"ok": False, "why": served})
+        offer = str(request.get("offer", IN_QUORUM))
+        try:
+            served = self._start_reading(connection, offer, step, min(seconds, self._timeout), request.get("quorum"))
+        except _NotServed as refusal:
+            connection.send_message({"ok": False, "why": str(refusal)})
             return
         if request.get("shared") and served.shared is not None:
             served = served.shared
         try:
-            response = {"ok": True, "skeleton": served.skeleton, "chunk_bytes": served.data.chunk_bytes}
-            connection.send_message(response if request.get("skeleton") else {"ok": True})
+            response: dict[str, Any] = {"ok": True}
+            if request.get("skeleton"):
+                response.update(skeleton=served.skeleton, chunk_bytes=served.data.chunk_bytes)
+            connection.send_message(response)
             self._send_chunks(connection, served)
         finally:
-            with self._changed:
-                self._read_at[self._readers.pop(connection)] = time.monotonic()
-                self._changed.notify_all()
+            self._stop_reading(connection)
 
-    def _wait_for_state(
+    def _start_reading(
         self, connection: wire.Connection, offer: str, step: int, seconds: float, quorum_id: int | None
-    ) -> ServedState | str:
-        """Waits up to `seconds` for the state of `step`. Returns the state, or an error message."""
+    ) -> ServedState:
+        """Waits up to `seconds` for the state of `step`, and makes `connection` its reader. Raises _NotServed."""
         deadline = time.monotonic() + seconds
         with self._changed:
-            while (served := self._offers.get(offer) if offer else self._served) is None:
+            while (served := self._state_named(offer)) is None:
                 if quorum_id is not None and quorum_id == self._failed_quorum:
-                    return f"sync step {step} has failed in the donor"
+                    raise _NotServed(f"sync step {step} has failed in the donor")
                 remaining = deadline - time.monotonic()
                 if self._closed or remaining <= 0:
-                    return f"the donor did not reach sync step {step} in time"
+                    raise _NotServed(f"the donor did not reach sync step {step} in time")
                 self._changed.wait(remaining)
             if served.step != step:
-                return f"the donor is at sync step {served.step}, not {step}"
+                raise _NotServed(f"the donor is at sync step {served.step}, not {step}")
             self._readers[connection] = offer
             connection.active_at = time.monotonic()
             return served
 
+    def _state_named(self, offer: str) -> ServedState | None:
+        return self._served if offer == IN_QUORUM else self._offers.get(offer)
+
+    def _stop_reading(self, connection: wire.Connection) -> None:
+        with self._changed:
+            offer = self._readers.pop(connection)
+            self._read_at[offer] = time.monotonic()
+            self._changed.notify_all()
+
     def _send_chunks(self, connection: wire.Connection, served: ServedState) -> None:
+        """Answers a receiver's requests for chunks until it disconnects."""
         target: RemoteTarget | None = None
         while True:
             try:
@@ -245,8 +272,8 @@ class Donor:
                 target = self._connect_fabric(connection.receive_message(), served)
                 continue
             buffers = served.data.buffers(chunk)
-            # The tensors of an offer may change, such as buffers in a forward pass.
-            checksum = digest(buffers) if self._readers[connection] else served.digest(chunk, buffers)
+            may_change = self._readers[connection] != IN_QUORUM  # as the buffers of an offer do in a forward pass
+            checksum = digest(buffers) if may_change else served.digest(chunk, buffers)
             if receiver_checksum == checksum:
                 connection.send([wire.CHUNK.pack(wire.SAME, 0, checksum)])
             elif target is not None and self._put(target, chunk):

@@ -143,8 +143,11 @@ def require_closed() -> None:
 
 
 def expose_memory(backend: str, host: str, data: ChunkedTensors) -> ExposedMemory | None:
-    """Registers the tensors for remote writes. Returns None if TCP is to be used, with a warning if libfabric
-    failed. Raises TransportError if an earlier transfer could not be closed."""
+    """Registers the tensors for remote writes.
+
+    Returns None if TCP is to be used, with a warning if libfabric failed. Raises TransportError if an earlier transfer
+    could not be closed.
+    """
     if not backend.startswith("fabric"):  # auto: no provider has been measured to be faster
         return None
     require_closed()
@@ -164,8 +167,8 @@ class Sender:
     """The donor's libfabric endpoint, which stays open while the state is served."""
 
     def __init__(self, provider: str, host: str, data: ChunkedTensors) -> None:
-        self._port, lent = _open_port(provider, host, data, Port.lend)
-        self._is_staged = len(lent) < len(data.memory)
+        self._port, registered = _open_port(provider, host, data, Port.lend)
+        self._is_staged = len(registered) < len(data.memory)
         self._data = data
         self.provider = provider
 
@@ -225,7 +228,8 @@ class RemoteTarget:
             if self.stage is not None and self.data.memory[number].kind != "cpu":
                 byte_view(self.stage)[position : position + size] = buffers[part]
                 source = self.stage.data_ptr() + position
-            if place := self.places[number]:
+            place = self.places[number]
+            if place is not None:
                 address, key = place
                 segments.append(WriteSegment(source, size, address + offset, key))
             else:

@@ -47,6 +47,28 @@ class _Totals:
     seconds: float = 0.0
     sources: set[tuple[PeerAddresses, Route]] = field(default_factory=set)
 
+    def add(self, fetch: Fetch, seconds: float) -> None:
+        self.bytes += fetch.bytes_received
+        self.put += fetch.bytes_put
+        self.seconds += seconds
+        self.sources |= fetch.sources
+
+
+def _choose_backend(requested: str | None) -> str:
+    """Returns the requested backend, or the run's setting. Raises UsageError if it is unknown."""
+    backend = requested or os.environ.get(env.STATE_TRANSPORT) or "auto"
+    if not env.STATE_TRANSPORTS.fullmatch(backend):
+        raise UsageError(f"unknown state transport `{backend}`", env.STATE_TRANSPORT_HINT)
+    return backend
+
+
+def _cards_for_heals() -> list[Interface]:
+    try:
+        return allowed_cards(os.environ, usable_interfaces())
+    except OSError as error:  # a sandbox may deny netlink, which must not stop the training
+        notices.warn("heal-interfaces", f"cannot list the network interfaces, so heals use only one: {error}")
+        return []
+
 
 class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
     """Sends this rank's state to healing peers, and receives theirs. Pass it as a Manager's `checkpoint_transport`.
@@ -99,17 +121,11 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         *,
         backend: str | None = None,
     ) -> None:
-        self._backend = backend or way or os.environ.get(env.STATE_TRANSPORT) or "auto"
-        if not env.STATE_TRANSPORTS.fullmatch(self._backend):
-            raise UsageError(f"unknown state transport `{self._backend}`", env.STATE_TRANSPORT_HINT)
+        self._backend = _choose_backend(backend or way)
         self._key = transport_key(os.environ) if key is None else key
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node = host
-        try:
-            self._cards = allowed_cards(os.environ, usable_interfaces())
-        except OSError as error:  # a sandbox may deny netlink, which must not stop the training
-            notices.warn("heal-interfaces", f"cannot list the network interfaces, so heals use only one: {error}")
-            self._cards = []
+        self._cards = _cards_for_heals()
         self._avoided: Avoided = {}
         if stall is STALL_SECONDS:
             stall = default_timeouts().get("transfer", stall)
@@ -154,8 +170,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         if self.torn:
             self.asked_while_torn = True
             raise TransportError("cannot send this rank's state: a failed transfer has partly overwritten it")
-        served = self._serve(step, pickled.pack(state_dict) if self.pickles_state else state_dict, [])
-        if local := self.local_tensors():
+        whole = pickled.pack(state_dict) if self.pickles_state else state_dict
+        served = self._serve(step, whole, [])
+        local = self.local_tensors()
+        if local:
             served.shared = self._serve(step, state_dict, local)
         self._donor.allow(served)
 
@@ -190,17 +208,20 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
                 decoded.
         """
         began = time.monotonic()
-        first = self.before_receive
+        before_receive = self.before_receive
         self.before_receive = None
-        if first is not None:
-            first()
-        own = self.into() if self.into is not None and not self.pickles_state else None
+        if before_receive is not None:
+            before_receive()
+        own = None
+        if self.into is not None and not self.pickles_state:
+            own = self.into()
         request = {"step": step, "shared": self.has_local_state, "quorum": self.quorum_id()}
         received = self._fetch_into([metadata], request, timeout.total_seconds(), own)
         self.torn = False
         self.asked_while_torn = False
         self._partial = None
-        self._report_and_reset_totals(max(time.monotonic() - began - self.overlap, 0.0))
+        paused = max(time.monotonic() - began - self.overlap, 0.0)
+        self._report_and_reset_totals(paused)
         state: T = pickled.unpack(received) if self.pickles_state else received
         return state
 
@@ -215,25 +236,25 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             return fetch.run(own, self.trusted)
         finally:
             # Only a complete heal clears this: a prefetch leaves a mix of steps, even if it succeeds.
-            self.torn |= own is not None and fetch.wrote
+            if own is not None and fetch.wrote:
+                self.torn = True
             self._partial = fetch.partial
             self._running = None
             self.bytes_received = fetch.bytes_received
             self.bytes_put = fetch.bytes_put
             self.cards = {route.card.name for _, route in fetch.sources if route.card}
-            self._totals.bytes += fetch.bytes_received
-            self._totals.put += fetch.bytes_put
-            self._totals.seconds += time.monotonic() - began
-            self._totals.sources |= fetch.sources
+            self._totals.add(fetch, time.monotonic() - began)
 
     def _lanes(self, donors: Sequence[PeerAddresses]) -> list[Lane]:
         """Returns the same number of lanes for each donor on each of this rank's cards."""
         rank = int(os.environ.get("LOCAL_RANK") or 0)
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
         own, others = divide(self._cards, rank, ranks, gpu.bus_id())
+        # Each of the rank's own cards leads one order. The cards behind it take over if it fails.
         orders = [own[first:] + own[:first] + others for first in range(max(len(own), 1))]
         pairs = [(donor, cards) for cards in orders for donor in donors]
-        return [self._lane(*pair) for pair in pairs * math.ceil(max(self._connections, 1) / len(pairs))]
+        lanes_per_pair = math.ceil(max(self._connections, 1) / len(pairs))
+        return [self._lane(donor, cards) for donor, cards in pairs * lanes_per_pair]
 
     def _lane(self, peer: PeerAddresses, cards: Sequence[Interface]) -> Lane:
         return Lane(peer, routes_over(cards, peer), self._key, self._avoided)

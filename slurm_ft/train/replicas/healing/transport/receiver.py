@@ -40,8 +40,11 @@ def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
 
 
 def _prepare_retry(lane: Lane, error: PeerGone, failures: int) -> None:
-    """Chooses the route of a lane's next try. The last takes the default one, because all cards may share a fault that
-    a probe does not show, such as a wrong MTU."""
+    """Chooses the route of a lane's next try.
+
+    The last try takes the default route, because all cards may share a fault that a probe does not show, such as a
+    wrong MTU.
+    """
     lane.note_failure(error)
     if failures == MAX_TRIES - 1:
         lane.prefer_default()
@@ -58,6 +61,15 @@ class PartialState:
     chunks: set[int] = field(default_factory=set)
     unverified: set[int] = field(default_factory=set)
     """Chunks from earlier transfers. They are kept if their checksums match the donor's."""
+
+    def has_same_chunks(self, other_layout: Any, chunk_bytes: int) -> bool:
+        return bool(self.layout == other_layout and self.data.chunk_bytes == chunk_bytes)
+
+    def share_memory_with(self, tensors: list[Any]) -> None:
+        """Makes corresponding `tensors` use the storage with the received chunks."""
+        for old, new in zip(self.tensors, tensors, strict=True):
+            if old.data_ptr() != new.data_ptr():
+                new.set_(old)
 
 
 class Fetch:
@@ -106,17 +118,23 @@ class Fetch:
         self._refusal: PeerRefused | None = None
 
     def _connect(self, lane: Lane, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
-        """Only the `first` connection gets the skeleton, and waits for the donor to reach the step."""
-        deadline = self._deadline if first else inf
-        seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
-        request = {**self._request, "seconds": seconds, "skeleton": first}
-        connection, response = lane.request(request, deadline, self._stall, lambda: first and self._awaits_step())
+        """Requests the state, and returns the connection and the donor's response.
+
+        Only the `first` connection gets the skeleton, and waits for the donor to reach the step.
+        """
+        request = {**self._request, "seconds": 0.0, "skeleton": first}
+        if first:
+            request["seconds"] = max(self._deadline - time.monotonic(), 0.0)
+            connection, response = lane.request(request, self._deadline, self._stall, self._awaits_step)
+        else:
+            connection, response = lane.request(request, inf, self._stall)
         if not response.get("ok"):
             connection.close()
             raise PeerRefused(str(response.get("why", "the donor refused")))
         return connection, response
 
     def _awaits_step(self) -> bool:
+        """Returns whether the donor still has time to reach the step. Raises PeerRefused if the quorum has failed."""
         if self._is_aborted():  # the donor will not serve this quorum, and may be waiting for this rank in the next
             raise PeerRefused("the sync step has failed before the donor sent its state")
         return time.monotonic() < self._deadline
@@ -129,19 +147,28 @@ class Fetch:
             stack.callback(connection.close)
             state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
             stack.callback(self._close_exposed)
-            self._lanes = self._lanes[: max(len(self._missing), 1)]
-            main, *others = self._lanes
-            workers = [threading.Thread(target=self._run_lane, args=(lane,), daemon=True) for lane in others]
-            for worker in workers:
-                worker.start()
-            self._run_lane(main, connection)
-            self._ending = True
-            for worker in workers:
-                worker.join()
-            self._run_lane(main)  # chunks that a lost donor has left
-        if len(arrived.chunks) < arrived.data.chunks:
-            raise self._failure or self._refusal or PeerGone("lost the connection to the donor")
-        return state
+            self._run_lanes(connection)
+        if len(arrived.chunks) >= arrived.data.chunks:
+            return state
+        if self._failure is not None:
+            raise self._failure
+        if self._refusal is not None:
+            raise self._refusal
+        raise PeerGone("lost the connection to the donor")
+
+    def _run_lanes(self, first_connection: wire.Connection) -> None:
+        """Runs the first lane in this thread, and each other lane in a new one, until all have ended."""
+        useful_lanes = max(len(self._missing), 1)
+        self._lanes = self._lanes[:useful_lanes]
+        main, *others = self._lanes
+        workers = [threading.Thread(target=self._run_lane, args=(lane,), daemon=True) for lane in others]
+        for worker in workers:
+            worker.start()
+        self._run_lane(main, first_connection)
+        self._ending = True
+        for worker in workers:
+            worker.join()
+        self._run_lane(main)  # chunks that a lost donor has left
 
     def _connect_first(self) -> tuple[wire.Connection, dict[str, Any]]:
         lane = self._lanes[0]
@@ -155,53 +182,59 @@ class Fetch:
         return self._connect(lane, first=True)
 
     def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
+        """Builds the state to receive into, reuses what an earlier transfer has received, and queues all chunks."""
         if chunk_bytes < 1:
             raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
         state, tensors = unflatten(skeleton, own, trusted)
         shape = layout(tensors)
-        partial = self.partial
+        earlier = self.partial
         unverified = set[int]()
-        if partial is not None and partial.layout == shape and partial.data.chunk_bytes == chunk_bytes:
-            for old, new in zip(partial.tensors, tensors, strict=True):
-                if old.data_ptr() != new.data_ptr():
-                    new.set_(old)  # reuse the storage with the received chunks
-            unverified = partial.chunks | partial.unverified
+        if earlier is not None and earlier.has_same_chunks(shape, chunk_bytes):
+            earlier.share_memory_with(tensors)
+            unverified = earlier.chunks | earlier.unverified
         self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors, unverified=unverified)
         self._missing = deque(range(self.partial.data.chunks))
         return state, self.partial
 
     def _run_lane(self, lane: Lane, connection: wire.Connection | None = None) -> None:
-        failures = 0
+        """Receives chunks over one lane, and records the error that ends it, if any."""
         optional = lane.peer != self._lanes[0].peer
         try:
-            while self._missing and self._failure is None:
-                try:
-                    if connection is None:
-                        connection, _ = self._connect(lane, first=False)
-                    self._offer_fabric(connection)
-                    if self._receive_chunks(connection):
-                        failures = 0
-                        self.sources.add((lane.peer, lane.route))
-                except PeerRefused:
-                    if self._ending or not optional:
-                        raise
-                    time.sleep(RETRY_DELAY)  # an optional donor may make its offer later
-                except PeerGone as error:
-                    failures += 1
-                    gives_up = self._ending if optional else failures >= MAX_TRIES
-                    if gives_up:
-                        raise
-                    _prepare_retry(lane, error, failures)
-                finally:
-                    if connection is not None:
-                        connection.close()
-                    connection = None
+            self._receive_with_retries(lane, connection, optional)
         except PeerRefused as error:  # the donor accepts no new connections, but the open ones may finish
             self._refusal = error
         except Exception as error:
-            self._failure = self._failure or (None if optional else error)
+            if not optional and self._failure is None:
+                self._failure = error
+
+    def _receive_with_retries(self, lane: Lane, connection: wire.Connection | None, optional: bool) -> None:
+        """Reconnects until no chunk is missing. An `optional` donor is tried for as long as the first one sends."""
+        failures = 0
+        while self._missing and self._failure is None:
+            try:
+                if connection is None:
+                    connection, _ = self._connect(lane, first=False)
+                self._offer_fabric(connection)
+                if self._receive_chunks(connection):
+                    failures = 0
+                    self.sources.add((lane.peer, lane.route))
+            except PeerRefused:
+                if self._ending or not optional:
+                    raise
+                time.sleep(RETRY_DELAY)  # an optional donor may make its offer later
+            except PeerGone as error:
+                failures += 1
+                gives_up = self._ending if optional else failures >= MAX_TRIES
+                if gives_up:
+                    raise
+                _prepare_retry(lane, error, failures)
+            finally:
+                if connection is not None:
+                    connection.close()
+                connection = None
 
     def _offer_fabric(self, connection: wire.Connection) -> None:
+        """Invites the donor to write over libfabric, if that is in use. The first call exposes the tensors."""
         with self._opening:
             if self._expose is not None and self.partial is not None:
                 self._exposed = self._expose(self.partial.data)
@@ -214,12 +247,15 @@ class Fetch:
     def _close_exposed(self) -> None:
         if self._exposed is not None:
             self._exposed.close()
-            if over_tcp := self.bytes_received - self.bytes_put:
+            over_tcp = self.bytes_received - self.bytes_put
+            if over_tcp:
                 logger.warning("a donor sent %d bytes over TCP instead of libfabric; its log says why", over_tcp)
 
     def _receive_chunks(self, connection: wire.Connection) -> int:
-        """Receives missing chunks over one connection, and returns their number. Raises PeerGone if it breaks before
-        the first."""
+        """Receives missing chunks over one connection, and returns their number.
+
+        Raises PeerGone if the connection breaks before the first chunk.
+        """
         assert self.partial is not None
         data = self.partial.data
         requested = deque[int]()
@@ -247,30 +283,48 @@ class Fetch:
             self._missing.extendleft(reversed(requested))
 
     def _depth(self, received: int) -> int:
-        """Returns how many chunks a connection may have requested. A slow one must not hold the last chunks while the
-        others are idle, so the number grows with what it has `received`, and shrinks toward the end."""
+        """Returns how many chunks a connection may have requested.
+
+        A slow connection must not hold the last chunks while the others are idle. So the number grows with what it has
+        `received`, and shrinks toward the end.
+        """
         fair_share = len(self._missing) // (2 * len(self._lanes))
         return max(1, min(PIPELINE_DEPTH, received + 1, fair_share))
 
     def _take_chunk(self, connection: wire.Connection, data: ChunkedTensors, chunk: int) -> None:
+        """Reads the donor's response for one chunk. When this returns, the target tensors have that chunk."""
         kind, size, checksum = wire.CHUNK.unpack(connection.receive(wire.CHUNK.size))
         if kind == wire.SAME and self._checksums.get(chunk) == checksum:
             return
-        put = kind == wire.PUT and self._exposed is not None
-        if put and self._exposed is not None:
+        if kind == wire.PUT and self._exposed is not None:
             self._exposed.collect(chunk)
-        buffers = data.buffers(chunk) if put else data.receive_buffers(chunk)
-        expected_size = sum(map(len, buffers))
-        if not put and (kind != wire.SENT or size != expected_size):
+            self._take_put_chunk(data, chunk, checksum)
+            return
+        buffers = data.receive_buffers(chunk)
+        if kind != wire.SENT or size != sum(map(len, buffers)):
             raise PeerRefused(f"the donor's response for chunk {chunk} is malformed")
+        self._note_overwrite(chunk)
+        connection.receive_into(buffers)
+        _verify(chunk, buffers, checksum)
+        data.flush(chunk)
+        with self._lock:
+            self.bytes_received += size
+
+    def _take_put_chunk(self, data: ChunkedTensors, chunk: int, checksum: bytes) -> None:
+        """Verifies and counts a chunk that the donor has written over libfabric."""
+        buffers = data.buffers(chunk)
+        size = sum(map(len, buffers))
+        self._note_overwrite(chunk)
+        _verify(chunk, buffers, checksum)
+        with self._lock:
+            self.bytes_received += size
+            self.bytes_put += size
+
+    def _note_overwrite(self, chunk: int) -> None:
         self._checksums.pop(chunk, None)
         self.wrote = True
-        if not put:
-            connection.receive_into(buffers)
-        if digest(buffers) != checksum:
-            raise PeerGone(f"chunk {chunk} has a wrong checksum")
-        if not put:
-            data.flush(chunk)
-        with self._lock:
-            self.bytes_received += expected_size
-            self.bytes_put += expected_size if put else 0
+
+
+def _verify(chunk: int, buffers: list[memoryview], checksum: bytes) -> None:
+    if digest(buffers) != checksum:
+        raise PeerGone(f"chunk {chunk} has a wrong checksum")

@@ -51,9 +51,13 @@ Avoided = dict[Route, float]
 
 def routes_over(cards: Sequence[Interface], peer: PeerAddresses) -> list[Route]:
     """Returns a route for each of this node's `cards` that the peer has too."""
-    pairs = [(card, counterpart(card, cards, peer)) for card in cards]
-    # An equal address belongs to this node, or to a private network that every node has.
-    return [Route(far.address, peer.port, card) for card, far in pairs if far and far.address != card.address]
+    routes = []
+    for card in cards:
+        far = counterpart(card, cards, peer)
+        # An equal address belongs to this node, or to a private network that every node has.
+        if far is not None and far.address != card.address:
+            routes.append(Route(far.address, peer.port, card))
+    return routes
 
 
 class Lane:
@@ -73,6 +77,7 @@ class Lane:
         """The route of the latest connection."""
 
     def prefer_default(self) -> None:
+        """Moves the default route to the front."""
         self._routes.sort(key=lambda route: route != self._default)
 
     def note_failure(self, error: PeerGone) -> None:
@@ -134,11 +139,14 @@ class Lane:
         connection.deadline = math.inf
 
     def _candidates(self) -> list[Route]:
+        """Returns the routes that are neither suspects nor avoided, or else the default route."""
         now = time.monotonic()
         unsuspected = [route for route in self._routes if route not in self._suspects]
-        return [route for route in unsuspected if self._avoided.get(route, now) <= now] or [self._default]
+        usable = [route for route in unsuspected if self._avoided.get(route, now) <= now]
+        return usable if usable else [self._default]
 
     def _dial(self, seconds: float) -> socket.socket:
+        """Connects over the best candidate. If that does not answer quickly, probes all, and takes the best left."""
         candidates = self._candidates()
         self.route = candidates[0]
         if candidates != [self._default]:
@@ -156,6 +164,7 @@ class Lane:
             self._suspects[route] = str(error)
 
     def _avoid_suspects(self) -> None:
+        """Makes all lanes avoid the suspects for a while, now that the peer has answered on another route."""
         self._suspects.pop(self.route, None)
         until = time.monotonic() + AVOID_SECONDS
         news = [f"{_name(route)} ({why})" for route, why in self._suspects.items() if route not in self._avoided]

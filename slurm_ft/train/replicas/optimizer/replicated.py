@@ -19,27 +19,19 @@ import json
 import os
 import sys
 import warnings
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torchft
-from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from slurm_ft import env
-from slurm_ft.core.request_ids import named_writer
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
-from slurm_ft.train.recovery.last_save import holds_later_step
-from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import final_save
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
@@ -47,13 +39,12 @@ from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.plain_step import LoneManager, PlainStep, require_only_replica
+from slurm_ft.train.replicas.optimizer.saving import Save
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import Step, StepPhase
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime import managers
-from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.communication.address import own_address, state_address
-from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
@@ -64,9 +55,6 @@ GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xp
 """The process group class that connects the replicas, by device type."""
 LOOP_KEY = "slurm_ft"
 """The key of the step, data position and loss scale in `state_dict()`. torch's optimizers ignore it."""
-
-_final_saves = Counter[int]()
-"""How many this process has begun at each step. A script may run several trainings."""
 
 
 class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
@@ -103,7 +91,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             raise UsageError("the list of optimizers is empty: pass at least one")
         state = ReplicatedState(model, optimizers, dict(extra or {}))
         chosen: Any = manager or _default_manager(state.device().type)
-        super().__init__(chosen, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
+        wrapped = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
+        super().__init__(chosen, wrapped)
         self.model = model
         self._checkpoints = OptimizerCheckpoints(chosen, state)
         kind = PlainStep if isinstance(chosen, LoneManager) else SyncStep
@@ -133,8 +122,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         parameters = param_group["params"]
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
         added = {entry[1] if isinstance(entry, tuple) else entry for entry in parameters}  # they may have names
-        if not added or all(set(group["params"]) != added for group in self.param_groups):
-            self.optim.add_param_group(param_group | {"params": parameters})
+        if added and any(set(group["params"]) == added for group in self.param_groups):
+            return
+        self.optim.add_param_group(param_group | {"params": parameters})
 
     def current_step(self) -> int:
         """Returns the number of committed training steps. Base the loop counter and the data position on it."""
@@ -175,7 +165,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             )
         loop = Loop(self, total, seed, rank)
         self.sync.loop_total = int(total)
-        self._folder = self._folder if folder is None else absolute(os.fspath(folder))
+        if folder is not None:
+            self._folder = absolute(os.fspath(folder))
         self.sync.is_seeded = seed is not None
         loop.resume()
         return loop.iterate()
@@ -259,7 +250,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         Raises:
             UsageError: This replica has restarted, and has its peers' step but not their weights yet.
         """
-        if (preview := self.sync.active_preview()) and preview.shown:
+        preview = self.sync.active_preview()
+        if preview is not None and preview.shown:
             raise UsageError(
                 f"this restarted replica does not have the weights of step {preview.step} yet: write checkpoints "
                 "after optimizer.step() has returned True, or use optimizer.save()"
@@ -311,80 +303,11 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         """
         self.sync.state.roll_back(final=False)
         if path is None:
-            path = f"{self._folder}/final" if final else f"{self._folder}/step-{self.current_step()}"
+            name = "final" if final else f"step-{self.current_step()}"
+            path = f"{self._folder}/{name}"
         folder = absolute(os.fspath(path))
-        written = Future[bool]()
-        id = self._handover_id() if final and blocking else ""
-        saver = local_saver()
-        request = saver.answering if saver else ""
-        self.sync.failed_writes.track(folder, written, is_requested=bool(request))
-        has_turn = self._wait_for_turn(id, folder) if id else self._is_writer(folder, final, request)
-        missed_end = self.sync.missed_end
-        if final:
-            missed_end.check()
-        if not has_turn or missed_end.is_final_model(folder):
-            written.set_result(False)
-        elif id:  # the phase ends before the report, or a kill between the two would count as a torn model
-            written.add_done_callback(lambda _: report_phase("train"))
-        if saver:
-            saver.track(self.current_step(), folder, written, final, id)
-        if written.done():
-            if final:
-                missed_end.load_final_model(folder)
-            return folder
-        report_phase("checkpoint")
-        try:
-            with self.sync.state.marked_as_end(self.sync.loop_total if final else None):
-                self._checkpoints.write(folder, blocking, written)
-        except BaseException as failure:
-            written.set_exception(failure)
-            can_hand_over = bool(id) and isinstance(failure, CheckpointException)  # all ranks get that
-            if not can_hand_over or self._wait_for_turn(id, folder, "fail"):
-                raise
-        report_phase("train")
+        Save(self.sync, self._checkpoints, folder, blocking, final).run()
         return folder
-
-    def _writers_ahead(self, folder: str) -> list[str] | None:
-        ahead = self.sync.writers_ahead()
-        if ahead is None or not self.sync.failed_writes.affect(folder):
-            return ahead
-        member = ManagerView(self.manager).replica_id
-        return self.sync.failed_writes.reorder(member, ahead, self.manager.last_quorum.replica_ids)
-
-    def _is_writer(self, folder: str, final: bool, request: str) -> bool:
-        if self.sync.active_preview():  # the peers have a newer state
-            return False
-        if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
-            return RankInfo.from_environ().replica == 0
-        ahead = self._writers_ahead(folder)
-        if ahead is not None and named_writer(request) is not None and "://" not in folder:
-            return named_writer(request) == RankInfo.from_environ().replica
-        is_next = collectives.replica().broadcast_patiently(lambda: self._is_next(folder, ahead))
-        return is_next and self.current_step() > 0
-
-    def _is_next(self, folder: str, ahead: Sequence[str] | None) -> bool:
-        if ahead is None or final_save.remaining(ahead):
-            return False
-        if self.sync.missed_end.is_known:  # the peers have written that step from the training itself
-            return not holds_later_step(folder, self.current_step() - 1)
-        # `ahead` is from this replica's last quorum. The peers may have trained on since, and written there themselves.
-        return not (managers.is_left_behind() and holds_later_step(folder, self.current_step()))
-
-    def _handover_id(self) -> str:
-        """Returns an ID for this final save that is equal in all replicas, or '' if they cannot wait for each other."""
-        saver = local_saver()
-        # A request reaches the replicas at different steps.
-        if not final_save.has_handover() or (saver and saver.answering) or self.sync.active_preview():
-            return ""
-        _final_saves[self.current_step()] += 1
-        return f"final-{self.current_step()}.{_final_saves[self.current_step()]}"
-
-    def _wait_for_turn(self, id: str, folder: str, awaited: str = "write") -> bool:
-        ahead = self._writers_ahead(folder) if self.manager.last_quorum else None
-        member = ManagerView(self.manager).replica_id
-        return collectives.replica().broadcast_patiently(
-            lambda: final_save.wait_for_turn(id, self.current_step(), member, ahead, awaited=awaited)
-        )
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
@@ -400,6 +323,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
 
 def _before_scale(scaler: Any) -> None:
+    """Tells the optimizers of the GradScaler that is about to scale a loss."""
     for optimizer in managers.replicated_optimizers:
         if optimizer.sync.unscaled:  # the script skipped step(), for example because of the gradient's norm
             optimizer.sync.finish()
@@ -408,7 +332,7 @@ def _before_scale(scaler: Any) -> None:
 
 
 def _before_unscale(optimizer: Any) -> None:
-    """Averages first, so that the scalers of all replicas see the same overflow, and clipping sees the average."""
+    """Averages the gradients first, so that all replicas' scalers see the same overflow, and clipping the average."""
     if isinstance(optimizer, ReplicatedOptimizer):
         if not optimizer.sync.is_concluded:
             optimizer.average_gradients()
@@ -425,7 +349,8 @@ def _check_only_instance(manager: Manager | None) -> None:
     shares_manager = any(other.manager is manager for other in managers.replicated_optimizers)
     # One that has voted may belong to an earlier training of this script.
     has_unused = any(not other.manager.syncs for other in managers.replicated_optimizers)
-    if shares_manager or (manager is None and has_unused and RankInfo.from_environ().replicas > 1):
+    adds_second_manager = manager is None and has_unused and RankInfo.from_environ().replicas > 1
+    if shares_manager or adds_second_manager:
         raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
 
 
@@ -433,7 +358,9 @@ def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os
     """Raises UsageError if this replica has several ranks and the model uses neither DDP nor FSDP."""
     ranks = RankInfo.from_environ(environ).in_group().ranks
     wrapped = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
-    if ranks > 1 and not wrapped and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
+    if ranks <= 1 or wrapped:
+        return
+    if not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
         raise UsageError(
             f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: "
             "add `model = torch.nn.parallel.DistributedDataParallel(model)` before creating the optimizer"
@@ -441,6 +368,7 @@ def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os
 
 
 def _default_manager(device: str) -> Manager | LoneManager:
+    """Creates a Manager if there is a Lighthouse, and otherwise a LoneManager for ordinary training."""
     if os.environ.get(env.LIGHTHOUSE):
         manager = make_manager(device)
         manager.receive_in_place()
@@ -452,12 +380,7 @@ def _default_manager(device: str) -> Manager | LoneManager:
 
 
 def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manager:
-    """Creates a Manager for the device type `device` from the rank's environment variables."""
-    if not environ.get(env.LIGHTHOUSE):
-        raise UsageError(
-            "there is no Lighthouse (TORCHFT_LIGHTHOUSE is unset): start the script with slurm-ft "
-            "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
-        )
+    """Creates a Manager for the device type `device` from the rank's environment, which must name a Lighthouse."""
     timeouts = default_timeouts(environ)
     limit = timedelta(seconds=timeouts.get("timeout", 60.0))
     group_limit = timedelta(seconds=timeouts.get("process_group", 60.0))

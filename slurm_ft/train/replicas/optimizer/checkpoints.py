@@ -13,7 +13,7 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -52,7 +52,7 @@ _write_numbers = itertools.count()
 
 
 class OptimizerCheckpoints:
-    """All ranks of the replica call each method together. `manager` has the step.
+    """Writes and loads a replica's state. All its ranks call each method together. `manager` has the step.
 
     A checkpoint has the keys `model`, `optimizer`, `extra` and `torchft`. Except in earlier releases, it also has
     `loop`, a stamp, the `parameters` that only an optimizer has, and the keys of stored_optimizers.py and
@@ -69,7 +69,7 @@ class OptimizerCheckpoints:
         return any(isinstance(module, FullyShardedDataParallel) for module in self._state.model.modules())
 
     def _stored_optimizers(self) -> StoredOptimizers | None:
-        """Returns None with FSDP1, whose flat parameters only torch can map to the model's."""
+        """Returns the optimizers' stored form. None with FSDP1, whose flat parameters only torch can map."""
         if self._uses_fsdp1:
             return None
         outside = {parameter: name for name, parameter in self._outside_model().items()}
@@ -114,12 +114,9 @@ class OptimizerCheckpoints:
     def _contents_to_write(self) -> State:
         contents = self._contents() | self._optimizers_to_write()
         loop = self._state.loop_state()
-        # Each rank has current stream positions only for its own index.
-        merged: State = {}
-        for rank, data in enumerate(collectives.replica().gather(loop["data"])):
-            merged |= {key: value for key, value in data.items() if key not in merged or key.endswith(f".{rank}")}
+        data = _merge_positions(collectives.replica().gather(loop["data"]))
         stateless = not any(optimizer.state for optimizer in self._state.optimizers)
-        contents["loop"] = json.dumps(loop | {"data": merged, "stateless": stateless})
+        contents["loop"] = json.dumps(loop | {"data": data, "stateless": stateless})
         if tensors := self._named_tensors():
             conditions = self._state.loaders.conditions()
             contents[stamp.KEY] = Stamp.take(tensors, conditions, collectives.replica(), keeps_one_copy=True).to_json()
@@ -135,6 +132,7 @@ class OptimizerCheckpoints:
 
     @object_collectives.signed()
     def write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
+        """Writes a checkpoint. `written` gets True once it is complete, or False if a peer has taken over."""
         step = self._manager.current_step()
         # Before the wait, during which a peer may write a newer state to the same place.
         writer = ReplacingWriter(folder, step) if blocking else DeferredWriter(folder, str(next(_write_numbers)), step)
@@ -158,7 +156,7 @@ class OptimizerCheckpoints:
             self._background.start()
 
     def _save_with(self, writer: ReplacingWriter) -> bool:
-        """Returns False if a peer has taken over the write, which is no error for the script."""
+        """Passes the state to `writer`. Returns False if a peer has taken over, which is no error for the script."""
         try:
             dcp.save(self._contents_to_write(), storage_writer=writer, planner=rank_values.SavePlanner())
         except dcp.CheckpointException:  # all ranks get it
@@ -179,6 +177,7 @@ class OptimizerCheckpoints:
 
     @object_collectives.signed()
     def load(self, path: str) -> None:
+        """Loads a checkpoint into the live state, and verifies it."""
         state = self._state
         collectives.replica().broadcast(lambda: _check_writers(path))
         stored = read_checkpoint_metadata(path).state_dict_metadata
@@ -195,13 +194,7 @@ class OptimizerCheckpoints:
         elif not self._load_optimizers_by_name(path, stored) and not loop.get("stateless"):
             warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=4)
 
-        contents = self._contents()
-        outside = contents["parameters"]
-        contents["parameters"] = {name: outside[name] for name in outside if f"parameters.{name}" in stored}
-        requested = _read(path, contents)
-        if unread := sorted(key for key in stored if key.startswith("extra.") and key not in requested):
-            hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
-            warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=4)
+        contents = self._read_contents(path, stored)
         set_model_state_dict(state.model, contents["model"])
 
         # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
@@ -209,6 +202,18 @@ class OptimizerCheckpoints:
         state.load_extra_state(contents["extra"])
         self._manager.load_state_dict(contents["torchft"])
         state.load_loop_state(loop)
+
+    def _read_contents(self, path: str, stored: Collection[str]) -> State:
+        """Reads all but the optimizers' state. Warns of stored entries of `extra` that the script lacks."""
+        contents = self._contents()
+        outside = contents["parameters"]
+        contents["parameters"] = {name: outside[name] for name in outside if f"parameters.{name}" in stored}
+        requested = _read(path, contents)
+        unread = sorted(key for key in stored if key.startswith("extra.") and key not in requested)
+        if unread:
+            hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
+            warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=5)
+        return contents
 
     def _load_optimizers_by_name(self, path: str, stored: Collection[str]) -> bool:
         """Loads what fits the state that torch allocates in a dry step. Returns False if all of that is missing.
@@ -236,15 +241,18 @@ class OptimizerCheckpoints:
         return any(moments.values()) or not is_expected
 
     def _verify(self, saved: Stamp | None, stored: Collection[str], path: str) -> None:
-        """Ends the replica if the loaded tensors differ from the saved ones. The script chose the path, so there is no
-        other checkpoint to fall back to. `stored` has the checkpoint's keys."""
+        """Ends the replica if the loaded tensors differ from the saved ones. `stored` has the checkpoint's keys.
+
+        The script chose the path, so there is no other checkpoint to fall back to.
+        """
         if saved is None:
             return
         differing = saved.differences(self._named_tensors(), collectives.replica())
         # A model may leave frozen weights out of its state_dict(). The script loads those, and may choose others.
         weights = [name.removeprefix("model.0.") for name in differing if name.startswith("model.0.")]
         omitted = [name for name in weights if f"model.{name}" not in stored]
-        if damaged := [name for name in differing if name.removeprefix("model.0.") not in omitted]:
+        damaged = [name for name in differing if name.removeprefix("model.0.") not in omitted]
+        if damaged:
             hint = "restore that checkpoint from a backup, or move it away to resume from an older one"
             refusal.refuse(stamp.describe_mismatch(damaged, path), hint)
         saved.require_no([f"the weight {name}, which the checkpoint omits, has changed" for name in omitted], path)
@@ -255,12 +263,12 @@ class OptimizerCheckpoints:
         """Unfreezes the parameters with stored optimizer state, which torch would not load. The script may unfreeze
         them only once it sees the step."""
         model = self._state.model
-        frozen = [
-            parameter
-            for name, parameter in model.named_parameters()
-            if not parameter.requires_grad
-            and any(f"optimizer.state.{key}" in stored for key in checkpoint_names(model, name))
-        ]
+        frozen = []
+        for name, parameter in model.named_parameters():
+            if parameter.requires_grad:
+                continue
+            if any(f"optimizer.state.{key}" in stored for key in checkpoint_names(model, name)):
+                frozen.append(parameter)
         for parameter in frozen:
             parameter.requires_grad_(True)
         try:
@@ -268,6 +276,17 @@ class OptimizerCheckpoints:
         finally:
             for parameter in frozen:
                 parameter.requires_grad_(False)
+
+
+def _merge_positions(by_rank: Sequence[State]) -> State:
+    """Returns the data positions of all ranks together. Each has current stream positions only for its own index."""
+    merged: State = {}
+    for rank, positions in enumerate(by_rank):
+        for key, value in positions.items():
+            is_own = key.endswith(f".{rank}")
+            if is_own or key not in merged:
+                merged[key] = value
+    return merged
 
 
 def _read(path: str, contents: State, allow_partial_load: bool = False) -> frozenset[str]:
@@ -284,7 +303,8 @@ def _check_rank_count(stored: Collection[str], path: str) -> None:
         cause = f"each of the {ranks} ranks that wrote {path} has an optimizer state of its own"
         size = collectives.replica().size
         refusal.refuse(f"{cause}, which cannot be divided among {size}", f"resume with {ranks} ranks per replica")
-    if extra := [key for key in keys if key.startswith("extra.")]:
+    extra = [key for key in keys if key.startswith("extra.")]
+    if extra:
         warn("rank_values", f"{extra[0]} differs among the {ranks} ranks that wrote {path}; all get the first one's")
 
 
@@ -298,6 +318,7 @@ def _check_writers(path: str) -> None:
 
 
 def _flush(writer: DeferredWriter, written: Future[bool]) -> None:
+    """Completes a background write, and sets its result in `written`."""
     try:
         writer.flush()
         if RankInfo.from_environ().rank == 0:  # it has waited for the others

@@ -60,7 +60,7 @@ class DataParallelRanks:
         if parameter not in self:
             return flat
         group = self._owners[parameter].process_group
-        size = -(-flat.numel() // group.size())
+        size = -(-flat.numel() // group.size())  # rounded up
         part = flat[group.rank() * size :][:size]
         return part if part.numel() == size else torch.nn.functional.pad(part, (0, size - part.numel()))
 
@@ -97,7 +97,8 @@ class DataParallelRanks:
         """
         for wrapper in self._wrappers:
             # A direct call of `forward` runs no hook. DDP's own flag is also cleared by a pass without gradients.
-            if not getattr(wrapper, "slurm_ft_skips_sync", not wrapper.require_forward_param_sync):
+            has_skipped = getattr(wrapper, "slurm_ft_skips_sync", not wrapper.require_forward_param_sync)
+            if not has_skipped:
                 continue
             parameters = [each for each, owner in self._owners.items() if owner is wrapper and each.requires_grad]
             if any(parameter.grad is not None for parameter in parameters):
@@ -141,13 +142,16 @@ class DataParallelRanks:
 
 
 def _note_skipped_sync(wrapper: DistributedDataParallel, inputs: Any) -> None:
-    """It keeps its state in the wrapper, so that the model can still be compiled, copied and pickled."""
+    """Records whether a training pass runs under `no_sync`.
+
+    It keeps that in the wrapper, so that the model can still be compiled, copied and pickled.
+    """
     if torch.is_grad_enabled():
         wrapper.slurm_ft_skips_sync = not wrapper.require_backward_grad_sync
 
 
 def _average(parameters: Sequence[torch.Tensor], group: dist.ProcessGroup) -> None:
-    """As with DDP, a parameter gets a gradient if any rank has one for it."""
+    """Averages the gradients over `group`. As with DDP, a parameter gets a gradient if any rank has one for it."""
     users = torch.tensor([float(each.grad is not None) for each in parameters], device=parameters[0].device)
     dist.all_reduce(users, group=group)
     gradients = []

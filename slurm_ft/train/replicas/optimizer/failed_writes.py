@@ -20,7 +20,11 @@ NOT_ASKED = -1
 
 
 class FailedWrites:
-    """`by_member` has the counts of the last commit, by torchft ID."""
+    """Counts this rank's failed writes, and orders the replicas by their counts.
+
+    Attributes:
+        by_member: The counts of the last commit, by torchft ID.
+    """
 
     def __init__(self) -> None:
         self.by_member: dict[str, float] = {}
@@ -29,6 +33,7 @@ class FailedWrites:
         self._count = 0
 
     def track(self, folder: str, write: Future[bool], is_requested: bool) -> None:
+        """Watches a write, if its path is like that of a requested checkpoint."""
         if is_requested:
             self._series.add(_series_of(folder))
         if _series_of(folder) in self._series:
@@ -46,9 +51,14 @@ class FailedWrites:
         return self._count
 
     def affect(self, folder: str) -> bool:
-        """The path decides, and not who asks for it: a script may also save to the paths of its callback by itself."""
+        """Returns whether failed writes change which replica writes to `folder`.
+
+        The path decides, and not who asks for it: a script may also save to the paths of its callback by itself.
+        """
         counts = self.by_member.values()
-        return any(counts) and NOT_ASKED not in counts and _series_of(folder) in self._series
+        if not any(counts) or NOT_ASKED in counts:
+            return False
+        return _series_of(folder) in self._series
 
     def reorder(self, own: str, ahead: Sequence[str], members: Sequence[str]) -> list[str]:
         """Returns the members that precede `own` as writers. `ahead` are those that would without failed writes."""

@@ -41,7 +41,7 @@ class _Reduction:
     flat: torch.Tensor
     shares: Sequence[torch.Tensor]  # the views of `flat` for each parameter
     finite: torch.Tensor
-    checksum: torch.Tensor | None
+    checksum: torch.Tensor | None  # only if it has started during the backward pass
     work: Any
 
 
@@ -59,8 +59,8 @@ class GradientReducer:
         self._hooked: set[torch.Tensor] = set()
         self._lock = threading.Lock()  # with gloo, DDP reports from several threads
         self._counts: Counter[torch.Tensor] = Counter()  # in the order of the latest gradients
-        self._expected: Counter[torch.Tensor] = Counter()
-        self._ready: dict[torch.Tensor, torch.Tensor] = {}
+        self._expected: Counter[torch.Tensor] = Counter()  # the counts of the previous step
+        self._ready: dict[torch.Tensor, torch.Tensor] = {}  # the gradients that have reached that count
         self._destinations: dict[torch.Tensor, torch.Tensor] = {}  # this rank's part of each gradient
         self._may_launch: weakref.WeakMethod[Callable[[bool], bool]] | None = None
         # Hooks run on various streams, and torchft requires one stream for the start and the end of a collective.
@@ -107,7 +107,10 @@ class GradientReducer:
                     parameter.register_post_accumulate_grad_hook(hook)
 
     def _on_gradient(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Runs in autograd's or gloo's threads. Buckets start strictly in `_order`, as they do in the peers."""
+        """Counts a gradient, and starts the buckets that are complete. It runs in autograd's or gloo's threads.
+
+        Buckets start strictly in `_order`, as they do in the peers.
+        """
         with self._lock:
             self._counts[parameter] = self._counts.pop(parameter, 0) + 1
             may_launch = self._may_launch() if self._may_launch else None
@@ -118,7 +121,8 @@ class GradientReducer:
             self._stream.follow()
             for bucket in self._order[len(self._reductions) :]:
                 complete = all(p in self._ready or not self._expected[p] for p in bucket.parameters)
-                if not may_launch(complete) or not complete:
+                is_allowed = may_launch(complete)  # also for an incomplete bucket, because it requests the quorum
+                if not (is_allowed and complete):
                     break
                 with self._stream.active():
                     self._launch(bucket, self._flatten(bucket), early=True)
@@ -144,10 +148,12 @@ class GradientReducer:
     # -- after the backward pass
 
     def stop_watching(self) -> None:
+        """Ends the early starts. The next step expects as many gradients as this one had, if it had any."""
         with self._lock:
             self._may_launch = None
             self._ready = {}
-            self._expected = self._counts.copy() or self._expected
+            if self._counts:
+                self._expected = self._counts.copy()
 
     def launch_rest(self) -> torch.Tensor:
         """Starts the remaining buckets. Returns two flags on the device: whether this rank's gradients are non-finite,
@@ -169,6 +175,7 @@ class GradientReducer:
             return torch.stack([~finite.all(), (before != now).any()])
 
     def wait(self) -> None:
+        """Waits for all reductions that have started."""
         with self._stream.active():
             for reduction in self._reductions.values():
                 if reduction.work is not None:
@@ -177,6 +184,7 @@ class GradientReducer:
         self._stream.join()
 
     def discard(self) -> None:
+        """Waits for the reductions, and drops their results."""
         self.wait()
         self._reductions = {}
         self._destinations = {}

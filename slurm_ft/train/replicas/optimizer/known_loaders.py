@@ -25,15 +25,21 @@ class KnownLoaders:
         self._has_several |= conditions != self._first
 
     def conditions(self) -> Conditions:
-        return {} if self._first is None or self._has_several else self._first
+        """Returns what identifies the data. That is nothing without a loader, or with loaders of different data."""
+        if self._first is None or self._has_several:
+            return {}
+        return self._first
 
     def expect(self, saved: Stamp, path: str) -> None:
-        """Takes the stamp of a checkpoint that was just loaded."""
+        """Remembers the stamp of a checkpoint that was just loaded, for `verify`."""
         self._expected = saved, path
         self._has_several |= not saved.conditions  # this process may skip the earlier stages
 
     def verify(self) -> None:
-        """Precedes each sync step. In an automatic restart with other data, rank 0 ends the replica before its vote."""
+        """Compares the loaders with the loaded checkpoint, once. Call it before each sync step.
+
+        In an automatic restart with other data, rank 0 ends the replica before its vote.
+        """
         if self._expected is None:
             return
         saved, path = self._expected

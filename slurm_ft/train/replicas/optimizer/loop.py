@@ -45,7 +45,10 @@ class Optimizer(Protocol):
 
 
 class Loop:
-    """`rank` is the data parallel rank across replicas, for seeding. It is derived from the model by default."""
+    """Yields the step numbers of one training, and does its bookkeeping between the iterations.
+
+    `rank` is the data parallel rank across replicas, for seeding. It is derived from the model by default.
+    """
 
     def __init__(self, optimizer: Optimizer, total: int, seed: int | None, rank: int | None) -> None:
         if not isinstance(total, SupportsIndex) or total < 0:
@@ -62,8 +65,11 @@ class Loop:
         self._optimizer = optimizer
         self._total = int(total)
         self._seed = seed
-        needs_rank = seed is not None and rank is None
-        self._rank = _data_parallel_rank(optimizer.sync.state.model) if needs_rank else rank
+        self._rank = rank
+        if seed is not None and rank is None:
+            self._rank = _data_parallel_rank(optimizer.sync.state.model)
+        self._idle_iterations = 0  # in a row, without a vote
+        self._bad_batches = 0  # at the current step
 
     def resume(self) -> None:
         """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
@@ -74,7 +80,8 @@ class Loop:
         last = collectives.replica().broadcast(lambda: None if has_chosen else found)
         if last is None or last.step <= loaded_step:
             return
-        if "://" in last.path or Path(last.path, ".metadata").is_file():
+        is_loadable = "://" in last.path or Path(last.path, ".metadata").is_file()
+        if is_loadable:
             self._optimizer.load(last.path)
         elif not loaded_step:
             raise UsageError(
@@ -83,22 +90,22 @@ class Loop:
             )
 
     def iterate(self) -> Iterator[int]:
-        optimizer = self._optimizer
-        sync = optimizer.sync
+        """Yields the remaining steps, and then saves the final model."""
+        sync = self._optimizer.sync
         saver = local_saver()
-        if not collectives.replica().any(saver is not None and saver.used_by_script):  # it may save in rank 0 alone
+        saves_here = saver is not None and saver.used_by_script
+        if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone
+            optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
         if sync.state.ended_total != self._total:  # the user has extended the training
             sync.state.ended_total = None
-        idle_iterations = 0
-        bad_batches = 0  # at the current step
         while (step := sync.current_step()) < self._total:
             if sync.state.ended_total == self._total:  # it has loaded the final model of a loop with a `break`
                 warn("ended_early", f"the training has already ended at step {step}; to train on, change its total")
                 break
             if self._seed is not None:
                 # A failed step gets the same batch again, unless that was the cause.
-                key = step, self._rank, bad_batches + idle_iterations
+                key = step, self._rank, self._bad_batches + self._idle_iterations
                 seed_all(self._seed, "step", *key, device=sync.state.device())
             votes = sync.manager.syncs
 
@@ -106,22 +113,31 @@ class Loop:
             with saver.postponing() if saver else contextlib.nullcontext():
                 yield step
 
-            if sync.is_concluded:  # the script has averaged the gradients, and then skipped optimizer.step()
-                sync.finish()
-            idle_iterations = idle_iterations + 1 if sync.manager.syncs == votes else 0
-            if idle_iterations == MAX_IDLE_ITERATIONS:
-                raise UsageError(
-                    f"the loop has not called the ReplicatedOptimizer's step() in {idle_iterations} iterations",
-                    "each iteration is one training step, so accumulate gradients in an inner loop",
-                )
-            if sync.current_step() != step:
-                bad_batches = 0
-            elif sync.nonfinite >= NonFiniteSource.IN_REPLICA:
-                bad_batches += 1
-            if self._run is not None:
-                _trained_runs.add(self._run)
-            report(step=sync.current_step(), total_steps=self._total)
-        optimizer.save(final=True)
+            self._end_iteration(step, votes)
+        self._optimizer.save(final=True)
+
+    def _end_iteration(self, step: int, votes_before: int) -> None:
+        """Counts and reports the iteration that began at `step`. Raises UsageError if the loop makes no steps."""
+        sync = self._optimizer.sync
+        if sync.is_concluded:  # the script has averaged the gradients, and then skipped optimizer.step()
+            sync.finish()
+        if sync.manager.syncs == votes_before:
+            self._idle_iterations += 1
+        else:
+            self._idle_iterations = 0
+        if self._idle_iterations == MAX_IDLE_ITERATIONS:
+            raise UsageError(
+                f"the loop has not called the ReplicatedOptimizer's step() in {self._idle_iterations} iterations",
+                "each iteration is one training step, so accumulate gradients in an inner loop",
+            )
+        next_step = sync.current_step()
+        if next_step != step:
+            self._bad_batches = 0
+        elif sync.nonfinite >= NonFiniteSource.IN_REPLICA:
+            self._bad_batches += 1
+        if self._run is not None:
+            _trained_runs.add(self._run)
+        report(step=next_step, total_steps=self._total)
 
 
 def _data_parallel_rank(model: torch.nn.Module) -> int:

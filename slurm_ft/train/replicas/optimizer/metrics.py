@@ -24,7 +24,7 @@ class Metrics:
         self._values: dict[str, list[float | torch.Tensor]] = {}
 
     def add(self, values: Mapping[str, float | torch.Tensor]) -> None:
-        """Tensors stay on their device, so that the backward pass need not wait for it."""
+        """Records one value for each name. Tensors stay on their device, so that the backward pass need not wait."""
         for name, value in values.items():
             if isinstance(value, torch.Tensor) and value.numel() != 1:
                 raise UsageError(f"the metric {name} has {value.numel()} elements", "pass one number, such as its mean")
@@ -41,7 +41,7 @@ class Metrics:
         return json.dumps(totals).encode() if totals else b""
 
     def publish(self, parts: Iterable[bytes]) -> None:
-        """Takes the results of `encode` from all replicas of a committed step."""
+        """Updates `means` from the results of `encode` in all replicas of a committed step."""
         sums: dict[str, float] = {}
         counts = Counter[str]()
         for part in filter(None, parts):

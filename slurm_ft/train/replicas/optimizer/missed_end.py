@@ -39,7 +39,10 @@ def _on_command(command: Any) -> None:
 
 
 class MissedEnd:
-    """All ranks of the replica call each method together. `load` reads the checkpoint at a path."""
+    """Notices that the peers have finished the training, and loads their final model.
+
+    All ranks of the replica call each method together. `load` reads the checkpoint at a path.
+    """
 
     def __init__(self, manager: Manager, load: Callable[[str], None]) -> None:
         self._manager = manager
@@ -55,6 +58,7 @@ class MissedEnd:
         return self._final is not None
 
     def check(self) -> None:
+        """Finds out whether the controller has named a final model for this replica. This is a collective."""
         info = RankInfo.from_environ()
         if info.replica == 0 and info.replicas > 1:
             self._final = collectives.replica().broadcast_patiently(lambda: _command)
@@ -63,7 +67,10 @@ class MissedEnd:
         return self._final is not None and folder in self._final["paths"]
 
     def skip_to_end(self, extra: Iterable[Any]) -> None:
-        """Follows each failed step. `extra` are the script's other objects in the checkpoint."""
+        """Loads the final model if one is known, so that the script's loop ends. Call it after each failed step.
+
+        `extra` are the script's other objects in the checkpoint. Raises UsageError if the loop does not end.
+        """
         if self._final is None:
             return
         last_step = self._final["sync_steps"]
@@ -81,15 +88,16 @@ class MissedEnd:
             )
 
     def rewind_schedulers(self) -> None:
-        """The script may advance them even after a failed step, and OneCycleLR raises beyond its last one.
+        """Gives the schedulers the state that they had before the final model was loaded.
 
+        The script may advance them even after a failed step, and OneCycleLR raises beyond its last one.
         Call it once the step has marked its rollback, which gives them their final state back before any save.
         """
         for scheduler, state in self._schedulers:
             scheduler.load_state_dict(state)
 
     def load_final_model(self, folder: str) -> None:
-        """Takes the place of the final save to `folder`. The report ends the controller's time limit."""
+        """Loads the final model in place of the final save to `folder`. Its report ends the controller's timer."""
         if self._final is None:
             return
         self._load(folder if self.is_final_model(folder) else self._final["paths"][0])

@@ -19,7 +19,7 @@ from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 
 
 class SkippedSyncs:
-    """All ranks of the replica run the same script, so they have skipped the same averaging."""
+    """Makes up for skipped averaging. All ranks of the replica run the same script, so they have skipped the same."""
 
     def __init__(self, model: torch.nn.Module, ddp: DataParallelRanks) -> None:
         self._ddp = ddp
@@ -27,7 +27,7 @@ class SkippedSyncs:
         self._fsdp1 = [module for module in model.modules() if isinstance(module, FullyShardedDataParallel)]
 
     def complete(self) -> None:
-        """Follows the last backward pass of a step. It runs collectives only if something was skipped."""
+        """Averages what was skipped, after the last backward pass of a step. Otherwise it runs no collective."""
         self._ddp.average_skipped()
         if not self._fsdp2.exist():
             return
@@ -54,7 +54,7 @@ class SkippedSyncs:
 
 
 def _refuse_no_sync() -> NoReturn:
-    """FSDP1 cannot reduce its gradients after the backward pass."""
+    """Raises UsageError, because FSDP1 cannot reduce its gradients after the backward pass."""
     raise UsageError(
         "FullyShardedDataParallel's no_sync() would drop gradients",
         "remove it from the loop, since GlobalBatchLoader decides which micro-batch is the last",

@@ -139,8 +139,10 @@ class PlainStep(Step):
         self.join()
         self.reduce(batches=1)
         self.vote()
-        if self.stream and (position := self.stream.attachment()):
-            self.stream.end_step([position], rewind=False)
+        if self.stream:
+            position = self.stream.attachment()
+            if position:
+                self.stream.end_step([position], rewind=False)
         self.conclude(committed=True)
 
     def check_averaged(self) -> None:

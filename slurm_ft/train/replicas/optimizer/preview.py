@@ -25,13 +25,17 @@ class Preview:
         """Applies the small state to the entries that the script has added to `extra` so far."""
         self.shown = True
         names = (self._summary["extra"].keys() & self._state.extra.keys()) - self._own["extra"].keys()
-        if names:
-            own = self._state.small_state()
-            names &= own["extra"].keys()
-            self._own["extra"] |= {name: own["extra"][name] for name in names}
-            self._own["groups"] = self._own["groups"] or own["groups"]
-            self._state.load_partial(self._summary | {"extra": {name: self._summary["extra"][name] for name in names}})
+        if not names:
+            return
+        own = self._state.small_state()
+        names &= own["extra"].keys()
+        self._own["extra"] |= {name: own["extra"][name] for name in names}
+        if not self._own["groups"]:  # later, they are the peer's already
+            self._own["groups"] = own["groups"]
+        extra = {name: self._summary["extra"][name] for name in names}
+        self._state.load_partial(self._summary | {"extra": extra})
 
     def undo(self) -> None:
+        """Restores the values that `show` has replaced."""
         self._state.load_partial(self._own)
         self._own = {"extra": {}, "groups": []}

@@ -27,6 +27,8 @@ _OWN_KEY = re.compile(r"rank_\d+_of_(?P<ranks>\d+)\.(?P<key>.*)", re.DOTALL)
 
 
 class SavePlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
+    """Saves the values that differ between ranks under a key of each rank's own."""
+
     def set_up_planner(self, state_dict: State, storage_meta: Any = None, is_coordinator: bool = False) -> None:
         super().set_up_planner(state_dict, storage_meta, is_coordinator)
         for key in _differing_keys(self.state_dict):
@@ -37,7 +39,7 @@ class SavePlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
 
 
 class LoadPlanner(dcp.DefaultLoadPlanner):  # type: ignore[misc]
-    """With another number of ranks, each gets the first rank's values.
+    """Loads this rank's own values. With another number of ranks, each gets the first rank's values.
 
     Attributes:
         requested: The keys that the caller has asked for.
@@ -49,12 +51,16 @@ class LoadPlanner(dcp.DefaultLoadPlanner):  # type: ignore[misc]
         super().set_up_planner(state_dict, metadata, is_coordinator)
         self.requested = frozenset(self.state_dict)
         for key in self.requested:
-            if (own := _own_key(key)) in self.metadata.state_dict_metadata:
+            own = _own_key(key)
+            if own in self.metadata.state_dict_metadata:
                 self.state_dict[own] = self.state_dict.pop(key)
                 self.mappings[own] = self.mappings.pop(key)
 
     def create_local_plan(self) -> dcp.LoadPlan:
-        """The base class would take the unread keys for the format of torch 2.3, and go back to the original ones."""
+        """Plans the reads under the renamed keys.
+
+        The base class would take the unread keys for the format of torch 2.3, and go back to the original ones.
+        """
         return create_default_local_load_plan(self.state_dict, self.metadata, strict=not self.allow_partial_load)
 
 
@@ -64,8 +70,14 @@ def for_other_ranks(stored: Collection[str]) -> tuple[int, list[str]]:
     Returns no keys if this replica has as many ranks, so that each finds its own values.
     """
     size = collectives.replica().size
-    matches = [match for match in map(_OWN_KEY.fullmatch, stored) if match and int(match["ranks"]) != size]
-    return int(matches[0]["ranks"]) if matches else size, sorted({match["key"] for match in matches})
+    matches = []
+    for key in stored:
+        match = _OWN_KEY.fullmatch(key)
+        if match and int(match["ranks"]) != size:
+            matches.append(match)
+    if not matches:
+        return size, []
+    return int(matches[0]["ranks"]), sorted({match["key"] for match in matches})
 
 
 def _own_key(key: str) -> str:
@@ -83,12 +95,17 @@ def _differing_keys(values: State) -> list[str]:
 
 
 def _compare(digests_by_rank: list[dict[str, bytes]]) -> list[list[str]]:
+    """Returns for each rank the keys whose digest differs from that of the first rank that has the key."""
     first: dict[str, bytes] = {}
-    return [[key for key, own in digests.items() if first.setdefault(key, own) != own] for digests in digests_by_rank]
+    differing_by_rank = []
+    for digests in digests_by_rank:
+        first = digests | first
+        differing_by_rank.append([key for key, digest in digests.items() if digest != first[key]])
+    return differing_by_rank
 
 
 def _is_left_to_torch(value: Any) -> bool:
-    """A subclass such as DTensor says itself which part of it a rank holds."""
+    """Returns whether this is a tensor subclass such as DTensor, which says itself which part of it a rank holds."""
     return isinstance(value, torch.Tensor) and not _is_readable(value)
 
 

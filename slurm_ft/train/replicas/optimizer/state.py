@@ -77,13 +77,13 @@ class ReplicatedState(TrainingState):
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
-        """Includes those that only an optimizer has, such as a loss function's temperature."""
+        """Returns the parameters by name, also those that only an optimizer has, such as a loss's temperature."""
         known = set(self._named.values())
         others = (parameter for parameter in self.optimized() if parameter not in known)
         return self._named | {f"<optimizer>.{number}": parameter for number, parameter in enumerate(others)}
 
     def weights(self) -> list[State]:
-        """During a step of a GlobalBatchLoader, the buffers are those from before its passes."""
+        """Returns the parameters and buffers. In a step of a GlobalBatchLoader, buffers are as before its passes."""
         [shards] = super().weights()
         return [shards | (self.buffers.before if self.buffers else {})]
 
@@ -103,15 +103,19 @@ class ReplicatedState(TrainingState):
                     raise UsageError(f"the gradients of extra[{name!r}] are not averaged: {ONE_WRAPPER}")
             elif isinstance(part, torch.utils.data.DataLoader):
                 streams = isinstance(part.dataset, torch.utils.data.IterableDataset)
-                if replicas > 1 or (streams and ranks > 1):
+                differs_between_ranks = streams and ranks > 1
+                if replicas > 1 or differs_between_ranks:
                     raise UsageError(
                         f"extra[{name!r}] would get another rank's data position after a restart: remove it from "
                         "`extra`, and iterate over `slurm_ft.train.StreamLoader(loader, optimizer)`"
                     )
 
     def readable_during_pass(self) -> bool:
-        """Returns whether another thread may call `for_peer` during a backward pass. FSDP1 moves the parameters' data
-        then, and FSDP2 reshards in `state_dict()`, which an EMA that contains the model would call."""
+        """Returns whether another thread may call `for_peer` during a backward pass.
+
+        FSDP1 moves the parameters' data then. FSDP2 reshards in `state_dict()`, which an EMA that contains the model
+        would call.
+        """
         if self.module_state.names:  # a pass may be in the middle of changing it
             return False
         modules = set(self.model.modules())
@@ -132,6 +136,7 @@ class ReplicatedState(TrainingState):
         return bool(self.data or self.samplers or has_loader)
 
     def end_step(self, committed: bool) -> None:
+        """Records the data positions after a commit, or the state to roll back to after a failed step."""
         if committed:
             self.data = self.data | self.positions()
         else:
@@ -163,15 +168,20 @@ class ReplicatedState(TrainingState):
             sampler.seek(self._received)
 
     def for_peer(self) -> State:
+        """Returns the whole state for a heal. It shares its tensors with the model and the optimizers."""
         names = {parameter: name for name, parameter in self.parameters(self.model).items()}
         optimizers = [optimizer_state(optimizer) for optimizer in self.optimizers]
         for state, reserved in zip(optimizers, self._reserved, strict=False):
             state["state"] = reserved
+
+        def names_by_group(optimizer: torch.optim.Optimizer) -> list[list[str]]:
+            return [[names[parameter] for parameter in group["params"]] for group in optimizer.param_groups]
+
         return {
             "model": self.weights(),
             "modules": self.module_state.for_peer(),
             "optimizers": optimizers,
-            "groups": [[[names[p] for p in group["params"]] for group in o.param_groups] for o in self.optimizers],
+            "groups": [names_by_group(optimizer) for optimizer in self.optimizers],
             "trainable": [name for parameter, name in names.items() if parameter.requires_grad],
             "extra": self.extra_state(),
             "loop": self.loop_state(),
@@ -179,6 +189,7 @@ class ReplicatedState(TrainingState):
         }
 
     def load_from_peer(self, state: State) -> None:
+        """Loads the result of a peer's `for_peer`."""
         self.load_weights(state["model"])
         self.module_state.load(state["modules"])
         # The peer may have unfrozen layers at a step that this process never ran.
@@ -196,35 +207,24 @@ class ReplicatedState(TrainingState):
 
     def moments(self) -> list[dict[str, torch.dtype]]:
         """Returns for each optimizer the names and dtypes of the state tensors that have their parameter's shape."""
-        result = []
-        for optimizer in self.optimizers:
-            samples = (
-                (p.shape, state) for p, state in optimizer.state.items() if torch.is_tensor(p) and p.ndim and state
-            )
-            shape, state = next(samples, (None, {}))
-            result.append({key: v.dtype for key, v in state.items() if torch.is_tensor(v) and v.shape == shape})
-        return result
+        return [_moment_dtypes(optimizer) for optimizer in self.optimizers]
 
     def reserve(self, moments: Sequence[Mapping[str, torch.dtype]]) -> None:
-        """Allocates the state of optimizers that have not stepped, so that a peer's arrives in place. Without
-        `moments`, releases it."""
-        self._reserved = [
-            {
-                number: {key: torch.empty_like(local_shard(parameter), dtype=dtype) for key, dtype in dtypes.items()}
-                for number, parameter in enumerate(parameters_of(optimizer))
-                if parameter.requires_grad
-            }
-            for optimizer, dtypes in zip(self.optimizers, moments, strict=False)
-            if not any(other.state for other in self.optimizers)
-        ]
+        """Allocates the optimizers' state if none has stepped yet, so that a peer's state arrives in place.
+
+        `moments` is the result of the peer's `moments`. If it is empty, the memory is released.
+        """
+        if not moments or any(optimizer.state for optimizer in self.optimizers):
+            self._reserved = []
+            return
+        pairs = zip(self.optimizers, moments, strict=False)
+        self._reserved = [_allocate_moments(optimizer, dtypes) for optimizer, dtypes in pairs]
 
     def digest(self) -> int:
         """Returns a checksum of the parameters and `extra`. It waits for the device."""
         values = list(_leaves([self.optimized(), self.extra_state()]))
         tensors = [local_shard(value) for value in values if torch.is_tensor(value)]
-        sums = [
-            checksum(t).to(self._device) for t in tensors if type(t) is torch.Tensor and t.numel() and not t.is_sparse
-        ]
+        sums = [checksum(tensor).to(self._device) for tensor in tensors if _has_checksum(tensor)]
         scalars = [value for value in values if isinstance(value, SCALARS)]
         return zlib.crc32(repr([scalars, torch.stack(sums).tolist() if sums else []]).encode())
 
@@ -238,20 +238,27 @@ class ReplicatedState(TrainingState):
         """Returns a copy of the hyperparameters and of the entries of `extra` that hold only a few scalars."""
         extra = {}
         for name, part in self.extra.items():
-            if self._small.get(name, not isinstance(part, torch.amp.GradScaler)):  # its state is on the device
-                values = list(_leaves(state := part.state_dict()))
-                self._small[name] = len(values) <= MAX_SMALL_VALUES and all(type(v) in SCALARS for v in values)
-                if self._small[name]:
-                    extra[name] = copy.deepcopy(state)
+            is_on_device = isinstance(part, torch.amp.GradScaler)
+            may_be_small = self._small.get(name, not is_on_device)
+            if not may_be_small:
+                continue
+            state = part.state_dict()
+            self._small[name] = _is_small(state)
+            if self._small[name]:
+                extra[name] = copy.deepcopy(state)
         groups = [{key: v for key, v in group.items() if type(v) in SCALARS} for group in self._groups()]
         return {"extra": extra, "groups": groups}
 
     def load_partial(self, state: State) -> None:
+        """Loads some entries of `extra` and some hyperparameters, in the form that `small_state` returns."""
         for name, value in state["extra"].items():
             self.extra[name].load_state_dict(value)
         for group, values in zip(self._groups(), state["groups"], strict=False):
             for key, value in values.items():
-                group[key] = group[key].copy_(value) if torch.is_tensor(group.get(key)) else value
+                if torch.is_tensor(group.get(key)):
+                    group[key].copy_(value)
+                else:
+                    group[key] = value
 
     def _mark_rollback(self) -> None:
         """Remembers schedulers and weight averages after a failed step, because the script may advance them anyway.
@@ -261,8 +268,8 @@ class ReplicatedState(TrainingState):
         extra = {}
         for name, part in self.extra.items():
             state = part.state_dict()
-            if _is_scheduler(part) or any(torch.is_tensor(v) and v.is_floating_point() for v in _leaves(state)):
-                extra[name] = _park(state)
+            if _is_scheduler(part) or _has_float_tensors(state):
+                extra[name] = _copy_to_host(state)
         scheduled = self._groups() if any(map(_is_scheduler, self.extra.values())) else []
         groups = [{key: value for key, value in group.items() if key != "params"} for group in scheduled]
         self._rollback = {"extra": extra, "groups": copy.deepcopy(groups)}
@@ -277,17 +284,49 @@ class ReplicatedState(TrainingState):
             self._rollback = None
 
 
-def _park(state: State) -> Callable[[], State]:
+def _copy_to_host(state: State) -> Callable[[], State]:
     """Copies a state to host memory, since the device may have no room. Returns a function that copies it back."""
     devices = {}
 
     def to_host(tensor: torch.Tensor) -> torch.Tensor:
-        parked = tensor.detach().to("cpu", copy=True)
-        devices[parked] = tensor.device
-        return parked
+        on_host = tensor.detach().to("cpu", copy=True)
+        devices[on_host] = tensor.device
+        return on_host
 
     copied = map_tensors(to_host, state)
     return lambda: map_tensors(lambda tensor: tensor.to(devices[tensor], copy=True), copied)
+
+
+def _moment_dtypes(optimizer: torch.optim.Optimizer) -> dict[str, torch.dtype]:
+    """Returns the names and dtypes of the moments of the first parameter that has a state and is no scalar."""
+    for parameter, state in optimizer.state.items():
+        if torch.is_tensor(parameter) and parameter.ndim and state:
+            shape = parameter.shape
+            return {key: value.dtype for key, value in state.items() if torch.is_tensor(value) and value.shape == shape}
+    return {}
+
+
+def _allocate_moments(optimizer: torch.optim.Optimizer, dtypes: Mapping[str, torch.dtype]) -> dict[int, State]:
+    """Returns uninitialized moments for each trainable parameter, by its number in the optimizer."""
+    moments = {}
+    for number, parameter in enumerate(parameters_of(optimizer)):
+        if parameter.requires_grad:
+            shard = local_shard(parameter)
+            moments[number] = {key: torch.empty_like(shard, dtype=dtype) for key, dtype in dtypes.items()}
+    return moments
+
+
+def _has_checksum(tensor: torch.Tensor) -> bool:
+    return type(tensor) is torch.Tensor and tensor.numel() > 0 and not tensor.is_sparse
+
+
+def _is_small(state: State) -> bool:
+    values = list(_leaves(state))
+    return len(values) <= MAX_SMALL_VALUES and all(type(value) in SCALARS for value in values)
+
+
+def _has_float_tensors(state: State) -> bool:
+    return any(torch.is_tensor(value) and value.is_floating_point() for value in _leaves(state))
 
 
 def _is_scheduler(part: Stateful) -> bool:
@@ -295,8 +334,11 @@ def _is_scheduler(part: Stateful) -> bool:
 
 
 def _leaves(value: Any) -> Iterator[Any]:
-    if isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
+    if isinstance(value, Mapping):
+        for item in value.values():
+            yield from _leaves(item)
+    elif isinstance(value, list | tuple):
+        for item in value:
             yield from _leaves(item)
     else:
         yield value

@@ -89,11 +89,14 @@ class Step(abc.ABC):
 
     def active_preview(self) -> Preview | None:
         """Returns the preview while it is ahead of this rank's state. Loading a checkpoint may overtake it."""
-        return self.preview if self.preview and self.preview.step > self.manager.current_step() else None
+        if self.preview is not None and self.preview.step > self.manager.current_step():
+            return self.preview
+        return None
 
     def data(self) -> State:
         """Returns the loaders' positions at `current_step`."""
-        return (self.active_preview() or self.state).data
+        preview = self.active_preview()
+        return self.state.data if preview is None else preview.data
 
     def clear_gradients(self) -> None:
         """Discards this replica's work on the step."""
@@ -130,7 +133,7 @@ class Step(abc.ABC):
 
     @abc.abstractmethod
     def expect_backward(self, last: bool = True) -> None:
-        """Precedes a backward pass, which may be the `last` one of the step."""
+        """Prepares for a backward pass, which may be the `last` one of the step."""
 
     @abc.abstractmethod
     def join(self) -> bool:
@@ -138,7 +141,10 @@ class Step(abc.ABC):
 
     @abc.abstractmethod
     def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
-        """Takes the number of gradients that this replica has summed. Returns the sum of `flags` over the replicas."""
+        """Sums the gradients and `flags` across replicas, and returns the sum of `flags`.
+
+        `batches` is the number of gradients that this replica has summed.
+        """
 
     @abc.abstractmethod
     def broadcast(self, tensors: Sequence[torch.Tensor], is_source: bool) -> list[torch.Tensor]:

@@ -56,6 +56,7 @@ class StoredOptimizers:
     # -- saving
 
     def _describe(self, optimizer: torch.optim.Optimizer) -> State:
+        """Returns an optimizer's layout, and adds its groups and tensors to what is stored."""
         state = own_state_dict(optimizer)
         groups = [[self._names[parameter] for parameter in group["params"]] for group in optimizer.param_groups]
         owners: dict[int, str] = {}  # by the number that a parameter has in `state`
@@ -76,7 +77,8 @@ class StoredOptimizers:
         """Describes one value of `optimizer.state`. Its tensors and scalars get torch's keys, if those are free."""
         if owner is None or owner in self._stored["state"] or not isinstance(entries, dict):
             return self._describe_nested(entries, owner, layout)
-        stored = self._stored["state"][owner] = {}
+        stored: State = {}
+        self._stored["state"][owner] = stored
         described = {}
         for key, value in entries.items():
             if isinstance(value, (torch.Tensor, *SCALARS)):
@@ -88,6 +90,8 @@ class StoredOptimizers:
         return described
 
     def _describe_nested(self, value: Any, owner: str | None, layout: State) -> Any:
+        """Returns `value` with a reference in place of each tensor. Those tensors are stored under numbers."""
+
         def number(tensor: torch.Tensor) -> str:
             name = str(len(self._stored["tensors"]))
             self._stored["tensors"][name] = tensor
@@ -96,16 +100,18 @@ class StoredOptimizers:
         return map_tensors(number, value)
 
     def _refer(self, key: str, tensor: torch.Tensor, owner: str | None, layout: State) -> str:
+        """Describes in `layout` the tensor that is stored under `key`, and returns a reference to it."""
         self._tensors[key] = tensor
         self.is_supported &= is_plain(local(tensor))
         parameter = self._parameters.get(owner or "")
+        has_owners_dtype = parameter is not None and tensor.ndim > 0 and tensor.dtype == parameter.dtype
         layout["tensors"][key] = {
             "dtype": str(tensor.dtype).removeprefix("torch."),
             "shape": tuple(tensor.shape),
             "is_cpu": tensor.is_cpu,
             "owner": owner,
             "sharding": self._sharding(tensor, parameter),
-            "has_owners_dtype": parameter is not None and tensor.ndim > 0 and tensor.dtype == parameter.dtype,
+            "has_owners_dtype": has_owners_dtype,
         }
         return REFERENCE + key
 
@@ -128,7 +134,8 @@ class StoredOptimizers:
         for own, saved in zip(self._layouts, layouts, strict=True):
             has_own_groups = saved["groups"][: len(own["groups"])] == own["groups"]
             are_known = all(name in self._parameters for names in saved["groups"] for name in names)
-            if own["class"] != saved["class"] or not has_own_groups or not are_known:
+            has_same_class = own["class"] == saved["class"]
+            if not (has_same_class and has_own_groups and are_known):
                 return False
         return True
 
@@ -156,7 +163,7 @@ class StoredOptimizers:
             optimizer.add_param_group({"params": parameters})
 
     def _destination(self, key: str, description: State, device: torch.device) -> torch.Tensor:
-        """Returns the tensor to read into. It reuses a parameter's live state, since two copies may not fit."""
+        """Returns the tensor to read the stored tensor `key` into."""
         shape = description["shape"]
         sharding = description["sharding"]
         owner = self._parameters.get(description["owner"])
@@ -164,15 +171,21 @@ class StoredOptimizers:
         if owner is not None and description["has_owners_dtype"]:  # the model may have another one now
             dtype = owner.dtype
         if sharding == LIKE_OWNER and owner is not None:
-            live = self._tensors.get(key) if key.startswith("optimizer.state.") else None
-            if live is not None and live.dtype == dtype and _distribution(live) == _distribution(owner):
-                return live.detach()
-            return torch.empty_like(owner, dtype=dtype, requires_grad=False)
+            return self._like_owner(key, owner, dtype)
         if sharding is not None and isinstance(owner, dtensor.DTensor):
             mesh = owner.device_mesh
             dims = ([None] * mesh.ndim + sharding)[-mesh.ndim :]  # HSDP has one more dimension in front
             return dtensor.empty(*shape, dtype=dtype, device_mesh=mesh, placements=placements_of(dims))
         return torch.empty(shape, dtype=dtype, device="cpu" if description["is_cpu"] else device)
+
+    def _like_owner(self, key: str, owner: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Returns a tensor that is distributed like `owner`. It reuses the live state, since two copies may not fit."""
+        is_live = key.startswith("optimizer.state.") and key in self._tensors
+        if is_live:
+            live = self._tensors[key]
+            if live.dtype == dtype and _distribution(live) == _distribution(owner):
+                return live.detach()
+        return torch.empty_like(owner, dtype=dtype, requires_grad=False)
 
 
 def _distribution(tensor: torch.Tensor) -> tuple[Any, ...]:

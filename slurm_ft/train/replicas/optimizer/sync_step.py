@@ -19,10 +19,8 @@ from __future__ import annotations
 
 import concurrent.futures
 import enum
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import torch
 
@@ -36,6 +34,7 @@ from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite,
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
+from slurm_ft.train.replicas.optimizer.rows import Row, check_learning_rate, find_differing, split_by_trust
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
 from slurm_ft.train.runtime import progress
@@ -76,21 +75,6 @@ class _Request:
     is_healed: bool = False
 
 
-class Row(NamedTuple):
-    """What a member reports in a sync step. The row of a member that is being healed is all zeros."""
-
-    nonfinite: float = 0
-    edited: float = 0  # its gradients changed after their reduction had started
-    batches: float = 0  # how many gradients it has summed
-    age: float = 0  # 1 + its commits since it was started or healed; 0 if it has jumped
-    unverified: float = 0
-    digest: float = 0
-    learning_rate: float = 0
-    attachment: float = 0  # in bytes
-    metrics: float = 0  # in bytes
-    failed_writes: float = 0
-
-
 class SyncStep(Step):
     """This rank's side of the protocol."""
 
@@ -103,19 +87,28 @@ class SyncStep(Step):
         self._shown_step: int | None = None  # what the script sees from the quorum request until `finish`
         self._last_request = _Request()
         self._trust = Trust.VERIFIED
+        self._nonfinite_steps = NonFiniteStreak()
+        self._summary: State | None = None  # what a joining peer previews
+
+        # The earlier steps
         self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
         self._steady_steps = 0
         self._commits = 0  # since this rank was started or healed
-        self._can_overlap = False  # whether the model allows a reduction during the backward pass
-        self._overlap_from = 0  # the value of `_commits` from which that is tried again
-        self._nonfinite_steps = NonFiniteStreak()
-        self._data_mode: tuple[bool, bool] | None = None  # what the agent was last told about the data
-        self._has_checked_data = False
+        self._writers: list[str] | None = None  # the up-to-date members in the last step, if that was applied
+
+        # Reducing during the backward pass
+        self._can_overlap = False  # whether the model allows it
+        self._overlap_from = 0  # the value of `_commits` from which it is tried again
+
+        # The results of the last reduction
+        self._rows: list[Row] = []  # by member
+        self._used: list[float] = []  # for each parameter, how many members have a gradient
         self._metric_parts: list[bytes] = []
-        self._writers: list[str] | None = None  # see writers_ahead
-        self._rows: list[Row] = []
-        self._used: list[float] = []
-        self._summary: State | None = None
+
+        # Reports about the data
+        self._data_mode: tuple[bool, bool] | None = None  # what the agent was last told
+        self._has_checked_data = False
+
         manager.computes_before_quorum = True
         manager.checks_gradients = False
         manager.announce_handover()
@@ -132,7 +125,9 @@ class SyncStep(Step):
         if preview := self.active_preview():
             preview.show()
             return preview.step
-        return int(self.manager.current_step()) if self._shown_step is None else self._shown_step
+        if self._shown_step is not None:
+            return self._shown_step
+        return int(self.manager.current_step())
 
     def announce(self, global_batch: bool) -> None:
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
@@ -153,15 +148,20 @@ class SyncStep(Step):
 
         Returns None if this replica is not up to date itself, as after a jump.
         """
-        if self._writers is None:  # the last step was not applied
-            position = self.manager.participating_rank()
-            if position is None:
-                return None
-            # The quorum does not say which of the earlier members are up to date.
-            members = list(self.manager.last_quorum.replica_ids)
-            return members[: members.index(self._view.replica_id)] if position else []
         own = self._view.replica_id
-        return self._writers[: self._writers.index(own)] if own in self._writers else None
+        if self._writers is not None:
+            if own not in self._writers:
+                return None
+            return self._writers[: self._writers.index(own)]
+        # The last step was not applied, so only the quorum tells.
+        position = self.manager.participating_rank()
+        if position is None:
+            return None
+        if position == 0:
+            return []
+        # The quorum does not say which of the earlier members are up to date.
+        members = list(self.manager.last_quorum.replica_ids)
+        return members[: members.index(own)]
 
     @property
     def failed(self) -> bool:
@@ -180,7 +180,10 @@ class SyncStep(Step):
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
         may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
         overlaps = self._can_overlap and self._commits >= self._overlap_from
-        self._reducer.watch(self._request_launch if last and may_be_steady and overlaps else None)
+        if last and may_be_steady and overlaps:
+            self._reducer.watch(self._request_launch)
+        else:
+            self._reducer.watch(None)
 
     def _request_launch(self, needed: bool) -> bool:
         """Requests the quorum if necessary, and returns whether a bucket may be reduced now.
@@ -194,7 +197,8 @@ class SyncStep(Step):
             on_cpu = self.state.device().type == "cpu"
             with self.manager.waiting():
                 concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
-        return future.done() and future.exception() is None and self._is_steady()
+        has_quorum = future.done() and future.exception() is None
+        return has_quorum and self._is_steady()
 
     def _roll_back_and_request_quorum(self) -> None:
         """Requests the quorum once per vote, after rolling the state back to that of the last commit."""
@@ -215,7 +219,9 @@ class SyncStep(Step):
 
     def _is_steady(self) -> bool:
         quorum = self.manager.last_quorum
-        return bool(quorum.quorum_id == self._committed_in and quorum.max_world_size == quorum.replica_world_size)
+        has_same_members = quorum.quorum_id == self._committed_in
+        all_are_up_to_date = quorum.max_world_size == quorum.replica_world_size
+        return bool(has_same_members and all_are_up_to_date)
 
     def _load_peer_state(self, state: State) -> None:
         if not self._last_request.is_healed:  # torchft passes it again at the vote
@@ -253,12 +259,13 @@ class SyncStep(Step):
         if self.missed_end.is_known:
             self.manager.reject("the other replicas have finished the training")
         # torchft would load a peer's state only at the vote, but a GlobalBatchLoader computes with it before.
-        if (pending := self._view.pending_state_dict) is not None:
+        pending = self._view.pending_state_dict
+        if pending is not None:
             self._load_peer_state(pending["user"][KEY])
         self.state.reserve(())
-        keeps_order = not launch_order.matters(self.manager) or self.ddp.span_replica(self.state.optimized())
-        self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass() and keeps_order
-        healed, jumped = self.in_any_rank(self._last_request.is_healed, self._shown_step != self.manager.current_step())
+        self._can_overlap = self._model_allows_overlap()
+        has_other_step = self._shown_step != self.manager.current_step()
+        healed, jumped = self.in_any_rank(self._last_request.is_healed, has_other_step)
         self._shown_step = self.manager.current_step()
         if healed:  # in all ranks, so that they request the next quorum in the same place
             self._overlap_from = 0
@@ -272,6 +279,12 @@ class SyncStep(Step):
         if jumped or replaced:  # an EMA may have copied the replaced weights
             self._trust = Trust.UNVERIFIED
         return not (healed or jumped or replaced)
+
+    def _model_allows_overlap(self) -> bool:
+        """Returns whether the backward pass may request the quorum and start the reduction."""
+        if launch_order.matters(self.manager) and not self.ddp.span_replica(self.state.optimized()):
+            return False
+        return self._view.use_async_quorum and self.state.readable_during_pass()
 
     def _adopt_initial_weights(self) -> bool:
         """Takes the first replica's weights. Returns whether this replica had other parameters.
@@ -322,7 +335,7 @@ class SyncStep(Step):
         if not self.failed:
             self._reject_differing_states()
             self._reject_unusable_gradients()
-        self._metric_parts = self._gather(metrics, [row.metrics for row in self._rows])
+        self._metric_parts = self._gather(metrics, [other.metrics for other in self._rows])
         self.applies = not self.failed
         return sums
 
@@ -356,22 +369,14 @@ class SyncStep(Step):
         from that of the oldest verified member.
         """
         own = self._rows[self.member[0]]
-        trusted = [row for row in self._rows if row.age and not row.unverified]
-        states = {(row.digest, row.learning_rate) for row in trusted}
-        unverified = [row for row in self._rows if row.age and row.unverified]
-        differing = [row for row in unverified if states and (row.digest, row.learning_rate) not in states]
+        verified, unverified = split_by_trust(self._rows)
+        differing = find_differing(unverified, verified)
         if own in unverified:
             self._trust = Trust.STALE if own in differing else Trust.VERIFIED
         if differing:
             self.manager.reject("a restarted replica differs from its peers, and is healed again")
-        oldest = max(trusted, key=lambda row: row.age, default=own)
-        if own in trusted and not math.isclose(own.learning_rate, oldest.learning_rate):
-            raise UsageError(
-                f"the learning rate at step {self._shown_step} is {own.learning_rate:g} here and "
-                f"{oldest.learning_rate:g} in another replica: register the scheduler with "
-                '`optimizer.extra["schedule"] = scheduler`, or compute the rate from `optimizer.current_step()`. '
-                "A scheduler's metric must be equal in all replicas"
-            )
+        if own in verified:
+            check_learning_rate(own, verified, self._shown_step)
 
     def _reject_unusable_gradients(self) -> None:
         """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain."""
@@ -388,6 +393,7 @@ class SyncStep(Step):
         return self._gather(attachment, [row.attachment for row in self._rows])
 
     def _gather(self, own: bytes, sizes: Sequence[float]) -> list[bytes]:
+        """Returns the non-empty bytes of all members, given their `sizes`. After a failure, returns none."""
         if self.failed or not any(sizes):
             return []
         parts = collectives.gather_bytes(self.manager, own, self.member[0], list(map(int, sizes)), self.state.device())
@@ -409,13 +415,7 @@ class SyncStep(Step):
         self.applies &= committed
         self._writers = None
         if self.applies:
-            members = zip(self.manager.last_quorum.replica_ids, self._rows, strict=True)
-            self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
-            self._writers = list(self.failed_writes.by_member)
-            self._reducer.write(self._used, self.batches)
-            self.metrics.publish(self._metric_parts)
-            if self._rows[self.member[0]].batches:
-                self._nonfinite_steps.reset()
+            self._use_sums()
         self._reducer.discard()
         if committed:
             self._commits += 1
@@ -426,6 +426,16 @@ class SyncStep(Step):
             self._after_failed_vote()
         self.ddp.own_extremes.clear()
         return committed
+
+    def _use_sums(self) -> None:
+        """Sets the gradients, the metrics and the order of checkpoint writers from the reduction that has committed."""
+        members = zip(self.manager.last_quorum.replica_ids, self._rows, strict=True)
+        self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
+        self._writers = list(self.failed_writes.by_member)
+        self._reducer.write(self._used, self.batches)
+        self.metrics.publish(self._metric_parts)
+        if self._rows[self.member[0]].batches:
+            self._nonfinite_steps.reset()
 
     def _check_data_position(self) -> None:
         """Warns at the first commit of this process if its step was restored, but nothing that continues its data."""
@@ -451,20 +461,28 @@ class SyncStep(Step):
         began_here = not all_finite(self.ddp.own_extremes)  # known only for DDP over several nodes
         is_damaged = was_rejected and not all_finite(self.state.weights(), allow_inf=True)
         is_stale = self._trust is Trust.STALE
-        rejected, seen, located, needs_heal = self.in_any_rank(
+        was_rejected, seen_in_replica, origin_is_known, needs_heal = self.in_any_rank(
             was_rejected, seen_here, began_here, is_stale or is_damaged
         )
         if is_stale:
             self._trust = Trust.VERIFIED
-        if needs_heal:  # without its lineage, this state counts as older than the peers' (fencing.py)
+        if needs_heal:
+            # Loading forgets which quorum has committed this state, so it counts as older than the peers' (fencing.py).
             self.manager.load_state_dict(self.manager.state_dict())
-        if not seen:
-            self.nonfinite = NonFiniteSource.IN_QUORUM if rejected else NonFiniteSource.NOWHERE
-            return
-        is_culprit = began_here if located else seen_here
-        self.nonfinite = NonFiniteSource.IN_RANK if is_culprit else NonFiniteSource.IN_REPLICA
+        if seen_in_replica:
+            self._count_nonfinite_step(is_culprit=began_here if origin_is_known else seen_here)
+        elif was_rejected:
+            self.nonfinite = NonFiniteSource.IN_QUORUM
+        else:
+            self.nonfinite = NonFiniteSource.NOWHERE
+
+    def _count_nonfinite_step(self, is_culprit: bool) -> None:
+        """Records that this replica's gradient was not finite. Raises FloatingPointError after too many in a row."""
         if is_culprit:
+            self.nonfinite = NonFiniteSource.IN_RANK
             warn_nonfinite(self._shown_step)
+        else:
+            self.nonfinite = NonFiniteSource.IN_REPLICA
         self._nonfinite_steps.extend(self._shown_step)
 
     def conclude(self, committed: bool) -> None:
@@ -483,7 +501,9 @@ class SyncStep(Step):
         self.announce(global_batch=False)
         self.skipped_syncs.complete()
         valid = self.join()
-        attachment = self.stream.attachment() if self.stream and valid else b""
+        attachment = b""
+        if self.stream and valid:
+            attachment = self.stream.attachment()
         self.reduce(batches=1 if valid else 0, attachment=len(attachment))
         attachments = self.exchange(attachment)
         committed = self.vote()
@@ -492,12 +512,15 @@ class SyncStep(Step):
         if self.stream:
             was_trained = committed and valid
             is_bad_batch = self.nonfinite >= NonFiniteSource.IN_REPLICA  # reading it again would fail again
-            self.stream.end_step(attachments if committed else [], rewind=not (was_trained or is_bad_batch))
+            is_done_with_batch = was_trained or is_bad_batch
+            self.stream.end_step(attachments if committed else [], rewind=not is_done_with_batch)
         self.conclude(committed)
 
     def check_averaged(self) -> None:
         """Raises UsageError if all gradients were computed after the reduction."""
-        if not any(self._used) and any(parameter.grad is not None for parameter in self._reducer.parameters):
+        if any(self._used):
+            return
+        if any(parameter.grad is not None for parameter in self._reducer.parameters):
             place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"
             raise UsageError(f"the gradients of this step were not averaged across replicas: call backward() {place}")
 

@@ -1,0 +1,58 @@
+"""What each member of a quorum reports along with its gradients, and how the members compare their states by it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from slurm_ft.errors import UsageError
+
+
+class Row(NamedTuple):
+    """What a member reports in a sync step. The row of a member that is being healed is all zeros."""
+
+    nonfinite: float = 0
+    edited: float = 0  # its gradients changed after their reduction had started
+    batches: float = 0  # how many gradients it has summed
+    age: float = 0  # 1 + its commits since it was started or healed; 0 if it has jumped
+    unverified: float = 0
+    digest: float = 0
+    learning_rate: float = 0
+    attachment: float = 0  # in bytes
+    metrics: float = 0  # in bytes
+    failed_writes: float = 0
+
+
+def split_by_trust(rows: Sequence[Row]) -> tuple[list[Row], list[Row]]:
+    """Returns the rows of the verified members, and those of the unverified. Members without an age are in neither."""
+    verified = []
+    unverified = []
+    for row in rows:
+        if not row.age:
+            continue
+        if row.unverified:
+            unverified.append(row)
+        else:
+            verified.append(row)
+    return verified, unverified
+
+
+def find_differing(unverified: Sequence[Row], verified: Sequence[Row]) -> list[Row]:
+    """Returns the `unverified` rows whose state no verified member has. Without verified members, none differs."""
+    if not unverified or not verified:
+        return []
+    states = {(row.digest, row.learning_rate) for row in verified}
+    return [row for row in unverified if (row.digest, row.learning_rate) not in states]
+
+
+def check_learning_rate(own: Row, verified: Sequence[Row], step: int | None) -> None:
+    """Raises UsageError if the learning rate in `own` differs from that of the oldest verified member."""
+    oldest = max(verified, key=lambda row: row.age)
+    if not math.isclose(own.learning_rate, oldest.learning_rate):
+        raise UsageError(
+            f"the learning rate at step {step} is {own.learning_rate:g} here and "
+            f"{oldest.learning_rate:g} in another replica: register the scheduler with "
+            '`optimizer.extra["schedule"] = scheduler`, or compute the rate from `optimizer.current_step()`. '
+            "A scheduler's metric must be equal in all replicas"
+        )

@@ -36,16 +36,35 @@ def is_read_natively(variable: str) -> bool:
     return bool(NATIVE_VARIABLES.search(variable) or INTERPRETER_VARIABLES.match(variable))
 
 
+def is_module(value: object) -> bool:
+    """Returns whether `value` is a module. isinstance() would read its `__class__`, which may load a lazy object."""
+    return issubclass(type(value), ModuleType)
+
+
 def globals_of(module: object) -> dict[str, Any]:
-    """Unlike vars(), this does not make a lazy module load. Returns {} for other objects in sys.modules."""
-    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+    """Returns a module's namespace, or {} for another object in sys.modules.
+
+    Unlike vars(), this does not make a lazy module load.
+    """
+    if not is_module(module):
+        return {}
+    namespace: dict[str, Any] = object.__getattribute__(module, "__dict__")
+    return namespace
 
 
 def is_own(module: object, library_path: Collection[str]) -> bool:
     """Returns whether a module is the user's. `library_path` is sys.path without the program's entries."""
-    file = globals_of(module).get("__file__")
-    is_main = module is sys.modules["__main__"]  # multiprocessing gives it a second name
-    if is_main or not isinstance(file, str) or not os.path.isabs(file) or is_installed(file):
+    if module is sys.modules["__main__"]:  # multiprocessing gives it a second name
         return False
-    is_in_project = file.startswith(os.path.join(os.environ[env.WORKDIR], ""))
-    return is_in_project or not file.startswith(tuple(os.path.join(entry, "") for entry in library_path))
+    file = globals_of(module).get("__file__")
+    if not isinstance(file, str) or not os.path.isabs(file):
+        return False
+    if is_installed(file):
+        return False
+    if _is_below(file, os.environ[env.WORKDIR]):
+        return True
+    return not any(_is_below(file, entry) for entry in library_path)
+
+
+def _is_below(file: str, folder: str) -> bool:
+    return file.startswith(os.path.join(folder, ""))

@@ -60,13 +60,21 @@ def _inherited_descriptors() -> list[int]:
     return found
 
 
+def _read_umask() -> int:
+    umask = os.umask(0o077)  # only setting it returns it
+    os.umask(umask)
+    return umask
+
+
 def hand_over(address: str, arguments: Sequence[str], entry: str, draws: int) -> None:
-    """Returns only if no zygote runs the program, which has then not begun. `entry` says how to run `arguments`."""
+    """Asks the zygote at `address` to run the program. `entry` says how to run `arguments`.
+
+    Returns only if no zygote runs the program, which has then not begun.
+    """
     descriptors = _inherited_descriptors()
     if len(descriptors) > MAX_DESCRIPTORS or threading.active_count() > 1:
         return
-    umask = os.umask(0o077)
-    os.umask(umask)
+    umask = _read_umask()
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)
     request = {
         "arguments": list(arguments),
@@ -96,18 +104,23 @@ def hand_over(address: str, arguments: Sequence[str], entry: str, draws: int) ->
 
 
 def _stand_in(zygote: socket.socket, pid: int) -> NoReturn:
+    """Forwards signals to the program's process `pid`, and then exits as that has."""
     threading.Thread(target=_forward_signals, args=(pid,), daemon=True).start()
     try:
         code = int(zygote.recv(PACKET_BYTES))
     except (OSError, ValueError):  # the zygote has died, and the program with it
         code = -signal.SIGKILL
     if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the program has left its own core
-        if -code in CATCHABLE:
-            signal.signal(-code, signal.SIG_DFL)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
-        signal.raise_signal(-code)
+        _die_of_signal(-code)
     os._exit(code)
+
+
+def _die_of_signal(number: int) -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the program has left its own core
+    if number in CATCHABLE:
+        signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    signal.raise_signal(number)
 
 
 def _forward_signals(pid: int) -> None:

@@ -16,28 +16,33 @@ _untraced: traces.TracedProgram | None = None
 
 
 def hand_over(command: Sequence[str], entry: str) -> None:
-    """Returns unless a zygote runs the program. `command` is the Python command line, without the bootstrap.
+    """Has a zygote run the program if one suits it, and then never returns.
 
-    `entry` is "rank", "wrapped" or "launcher".
+    `command` is the Python command line, without the bootstrap. `entry` is "rank", "wrapped" or "launcher".
     """
     global _untraced
     command = split_program_flag(["python", *command[1:]])
     index = program_index(command)
     if index is None or command[index] == "-c":
         return
-    # -u would make a second zygote of the same program. PYTHONUNBUFFERED has the same effect.
-    flags = [flag for flag in command[1:index] if flag != "-u" or not os.environ.get("PYTHONUNBUFFERED")]
+    flags = command[1:index]
+    if os.environ.get("PYTHONUNBUFFERED"):  # has the effect of -u, which would make a second zygote of the same program
+        flags = [flag for flag in flags if flag != "-u"]
     with contextlib.suppress(OSError, KeyError, ValueError):  # a wrapper may have removed any variable
         program = traces.TracedProgram([sys.executable, *flags, *command[index:]], os.environ)
         own = program.own_trace()
         if own is None:
             _untraced = program
-        elif (zygote := program.zygote_trace()) and own.includes(zygote) and own.applies(os.environ):
+            return
+        zygote = program.zygote_trace()
+        if zygote is None:
+            return
+        if own.includes(zygote) and own.applies(os.environ):
             stand_in.hand_over(zygote.address(os.environ), program.arguments, entry, zygote.draws)
 
 
 def trace() -> None:
-    """Starts to trace, unless an earlier attempt has. Follows the hooks and the seeds."""
+    """Starts to trace, unless an earlier attempt has. Call it once the hooks are installed and the seeds are set."""
     if _untraced is not None and env.WORKDIR in os.environ:
         with contextlib.suppress(OSError, ValueError):  # the working directory is gone, or imports are unusual
             Tracer(_untraced).install()

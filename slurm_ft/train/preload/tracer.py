@@ -84,9 +84,10 @@ class Tracer:
         # What the program has done since the last import. It counts only if another import follows.
         self._assignments: list[str] = []
         self._reads: set[str] = set()
-        self._obstacle = ""
+        self._obstacle: str | None = None  # the first one
 
     def install(self) -> None:
+        """Starts to observe imports, environment variables and subprocesses."""
         self._trace.variables = {name: value for name, value in self._environ.items() if is_read_natively(name)}
         for function in (AroundImports.find_spec, AroundImports.execute, self._on_read):
             never_compile(function)
@@ -101,14 +102,15 @@ class Tracer:
     def _import(self, name: str) -> Iterator[None]:
         """Surrounds an import of a traced package that is not part of another."""
         self._is_importing = True
-        modules = sys.modules.keys() - {name}
-        path = set(sys.path)
+        modules_before = sys.modules.keys() - {name}
+        path_before = set(sys.path)
         states = {"random": random.getstate()}
         is_checked = self._count_import() <= CHECKS_PER_CALL
         with self._checking(name):
-            self._stop_at(self._obstacle)
+            if self._obstacle is not None:
+                raise Obstacle(self._obstacle)
             if is_checked:
-                self._stop_at(self._surroundings.find_change(name))
+                self._check_surroundings(name)
             if name not in ("torch", "numpy.random"):  # their generators do not exist yet
                 states = generators.states()
         try:
@@ -118,15 +120,18 @@ class Tracer:
             raise
         finally:
             self._is_importing = False
-        if self._is_tracing:
-            with self._checking(name):
-                self._library_path += set(sys.path) - path
-                self._stop_at(self._find_side_effect(sys.modules.keys() - modules, states))
-                self._add(name)
-                if is_checked:
-                    self._surroundings.remember()
-                else:
-                    self._surroundings.remember_new_modules()
+        if not self._is_tracing:
+            return
+        with self._checking(name):
+            self._library_path += set(sys.path) - path_before
+            new_modules = sys.modules.keys() - modules_before
+            self._check_new_modules(new_modules)
+            self._check_generators(new_modules, states)
+            self._add(name)
+            if is_checked:
+                self._surroundings.remember()
+            else:
+                self._surroundings.remember_new_modules()
 
     def _count_import(self) -> int:
         """Returns how many imports the program's current call into a package has made, including this one."""
@@ -146,37 +151,53 @@ class Tracer:
             self._trace.end = f"{module} and later packages, because {why}"
             self._stop()
 
-    def _stop_at(self, obstacle: str) -> None:
-        if obstacle:
-            raise Obstacle(obstacle)
+    def _check_surroundings(self, next_module: str) -> None:
+        """Raises Obstacle if the program has changed something on which the next import may depend."""
+        change = self._surroundings.find_change(next_module)
+        if change is not None:
+            raise Obstacle(change)
 
-    def _find_side_effect(self, modules: set[str], states: dict[str, Any]) -> str:
+    def _check_new_modules(self, modules: set[str]) -> None:
+        """Raises Obstacle if an import has loaded a module that a zygote must not."""
         for name in modules:
             if name == "torchft" or is_own(sys.modules.get(name), self._library_path):
-                return f"would import {name} with it"
-        drawn = {name for name, state in generators.states().items() if states.get(name, state) != state}
-        if drawn == {"random"} and DRAWS_ONCE in modules and states["random"] == self._unused_random:
-            expected = random.Random(0)
-            expected.setstate(self._unused_random)
-            expected.getrandbits(32)
-            if expected.getstate() == random.getstate():
-                self._trace.draws = 1
-                return ""
-        return "would get other random numbers" if drawn else ""
+                raise Obstacle(f"would import {name} with it")
+
+    def _check_generators(self, modules: set[str], states_before: dict[str, Any]) -> None:
+        """Raises Obstacle if an import has drawn random numbers, except the one word of DRAWS_ONCE."""
+        changed = {name for name, state in generators.states().items() if states_before.get(name, state) != state}
+        if not changed:
+            return
+        may_be_known_draw = changed == {"random"} and DRAWS_ONCE in modules
+        if not may_be_known_draw or not self._has_drawn_first_word(states_before["random"]):
+            raise Obstacle("would get other random numbers")
+        self._trace.draws = 1
+
+    def _has_drawn_first_word(self, state_before: object) -> bool:
+        """Returns whether `random` was unused in `state_before`, and has given exactly one word since."""
+        if state_before != self._unused_random:
+            return False
+        expected = random.Random(0)
+        expected.setstate(self._unused_random)
+        expected.getrandbits(32)
+        return expected.getstate() == random.getstate()
 
     def _add(self, module: str) -> None:
+        """Appends an import to the trace, with what the program has done to variables before it."""
         self._trace.steps += [*self._assignments, module]
         self._trace.conditions.update({name: digest(self._environ.get(name)) for name in self._reads})
         self._assignments.clear()
         self._has_torch = "torch" in sys.modules
 
     def _on_read(self, name: str) -> None:
-        if environ_patches.find_caller().f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
+        caller = environ_patches.find_caller()
+        if caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
             return
         if self._is_importing:
             self._trace.variables[name] = self._environ.get(name)
         elif PER_ATTEMPT.fullmatch(name):
-            self._obstacle = self._obstacle or f"reads {name}"
+            if self._obstacle is None:
+                self._obstacle = f"reads {name}"
         else:
             self._reads.add(name)
 
@@ -189,15 +210,17 @@ class Tracer:
         if caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):
             return
         # Only a literal is sure to be the same in the next attempt. A zygote corrects the rank before the program runs.
-        if text is not None and text in caller.f_code.co_consts and not name.endswith("RANK"):
+        is_literal = text is not None and text in caller.f_code.co_consts
+        if is_literal and not name.endswith("RANK"):
             self._assignments.append(f"{name}={text}")
         elif NATIVE_VARIABLES.search(name) and "torch" not in sys.modules:
-            self._obstacle = self._obstacle or f"computes {name}"
+            if self._obstacle is None:
+                self._obstacle = f"computes {name}"
         else:
             self._assignments.append(f"?{name}")
 
     def _on_subprocess(self, executable: Any, arguments: Any, *_: Any) -> None:
-        """A launcher never trains. It has made its imports when it starts the next process of the command."""
+        """Stores the trace when this process starts the next one of the command, because a launcher never trains."""
         argv = [os.fsdecode(word) for word in arguments]
         is_launch = self._program.is_launcher or is_python(argv[0]) or bool(detect_launcher(argv))
         if is_launch and not self._is_importing:
@@ -213,7 +236,8 @@ class Tracer:
 
     def _store(self) -> None:
         self._stop()
-        if self._is_stored or os.getpid() != self._pid:
+        is_forked_child = os.getpid() != self._pid
+        if self._is_stored or is_forked_child:
             return
         self._is_stored = True
         variables = self._trace.variables

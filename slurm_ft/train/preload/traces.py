@@ -51,6 +51,7 @@ class Trace:
         return shared[: len(other.steps)] == other.steps and self.draws >= other.draws
 
     def applies(self, environ: Mapping[str, str]) -> bool:
+        """Returns whether the variables that the program has read still have the same values."""
         return all(digest(environ.get(name)) == value for name, value in self.conditions.items())
 
     def address(self, environ: Mapping[str, str]) -> str:
@@ -59,10 +60,12 @@ class Trace:
 
 
 def is_import(step: str) -> bool:
+    """Returns whether a step is a module's name, and not an assignment: `NAME=value`, or `?NAME` if it is computed."""
     return "=" not in step and not step.startswith("?")
 
 
 def read(path: str) -> Trace | None:
+    """Returns the trace in a file, or None if that is missing or invalid."""
     try:
         return Trace(**json.loads(read_file(path) or b""))
     except (OSError, ValueError, TypeError):
@@ -79,13 +82,14 @@ class TracedProgram:
     def __init__(self, argv: Sequence[str], environ: Mapping[str, str]) -> None:
         index = program_index(argv)
         assert index is not None
-        end = index + 1 + (argv[index] == "-m")
+        end = index + 2 if argv[index] == "-m" else index + 1  # behind the script or module
         self.environ = dict(environ)
         self.arguments = list(argv[index:])
         self.is_launcher = bool(detect_launcher(argv))
         self.new_trace = Trace(list(argv[:end]), os.getcwd(), env.TASK in environ)
-        # A launcher's arguments name each attempt's port, and do not decide what it imports first.
-        arguments = [] if self.is_launcher else [word for word in argv[end:] if not word.startswith("--local_rank=")]
+        arguments = []
+        if not self.is_launcher:  # whose arguments name each attempt's port, and do not decide what it imports first
+            arguments = [word for word in argv[end:] if not word.startswith("--local_rank=")]
         name = digest(asdict(self.new_trace), [volatile.mask(word) for word in arguments])
         rank = "-".join(environ.get(variable, "0") for variable in (env.REPLICA, "GROUP_RANK", "LOCAL_RANK"))
         self._own_file = os.path.join(environ[env.PINNED], "imports", "ranks", f"{name}.{rank}")
@@ -100,7 +104,7 @@ class TracedProgram:
         return read(self._zygote_file)
 
     def store(self, trace: Trace, is_worth_a_zygote: bool) -> None:
-        """Raises OSError."""
+        """Writes this rank's trace, and in the last rank also the zygote's. Raises OSError if that fails."""
         content = json.dumps(asdict(trace)).encode()
         create_file(self._own_file, content)
         if self._is_last_rank and is_worth_a_zygote:

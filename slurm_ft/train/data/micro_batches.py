@@ -23,14 +23,19 @@ class Order:
         self._epochs: dict[int, torch.Tensor] = {}
 
     def indices(self, position: int, count: int) -> list[int]:
+        """Returns the `count` dataset indices from `position` on."""
         result: list[int] = []
         while len(result) < count:
             epoch, first = divmod(position + len(result), self._examples)
             last = min(self._examples, first + count - len(result))
-            result += self._permutation(epoch)[first:last].tolist() if self._shuffle else range(first, last)
+            if self._shuffle:
+                result += self._permutation(epoch)[first:last].tolist()
+            else:
+                result += range(first, last)
         return result
 
     def _permutation(self, epoch: int) -> torch.Tensor:
+        """Returns the order of an epoch. Only those of its neighbors stay in memory besides it."""
         if epoch not in self._epochs:
             self._epochs = {other: order for other, order in self._epochs.items() if abs(other - epoch) == 1}
             self._epochs[epoch] = permutation(self._examples, self._seed + epoch)
@@ -49,7 +54,9 @@ class _SeededBatches:
         position, indices = key
         seed_all(self._seed, "load", position)
         fetch_many = getattr(self._data, "__getitems__", None)
-        return self._collate(fetch_many(indices) if fetch_many else [self._data[index] for index in indices])
+        if fetch_many:
+            return self._collate(fetch_many(indices))
+        return self._collate([self._data[index] for index in indices])
 
 
 class _Keys:
@@ -82,7 +89,12 @@ class MicroBatches:
         """Returns the micro-batch at the first position of `forecast`."""
         position = next(forecast)
         if next(self._expected, None) != position:
-            self._expected, later = itertools.tee(forecast)
-            self._sampler.keys = ((p, self._order.indices(p, self._size)) for p in itertools.chain([position], later))
-            self._batches = iter(self._loader)
+            self._start_over(position, forecast)
         return next(self._batches)
+
+    def _start_over(self, first: int, later: Iterator[int]) -> None:
+        """Drops the prefetched batches, and starts to load those at the position `first` and the `later` ones."""
+        self._expected, to_load = itertools.tee(later)
+        positions = itertools.chain([first], to_load)
+        self._sampler.keys = ((position, self._order.indices(position, self._size)) for position in positions)
+        self._batches = iter(self._loader)

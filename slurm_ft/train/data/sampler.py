@@ -21,6 +21,32 @@ class StepCounter(Protocol):
     def current_step(self) -> int: ...
 
 
+class _BatchesPerStep:
+    """Counts the batches that the script takes before each step, to find out whether it fetches ahead."""
+
+    def __init__(self) -> None:
+        self.current = 0
+        self._first = 0
+        self._later: set[int] = set()
+
+    def end_step(self) -> None:
+        if not self._first:
+            self._first = self.current
+        elif self.current:
+            self._later.add(self.current)
+        self.current = 0
+
+    def fetched_ahead(self) -> int:
+        """Returns how many batches the script has taken, but will train only in the next step.
+
+        A script that fetches ahead takes more batches before its first step than before each later one.
+        """
+        is_regular = self._later <= {self.current}
+        if not is_regular:
+            return 0
+        return max(0, self._first - self.current)
+
+
 class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
     """An endless batch sampler that follows the training through restarts and resumes.
 
@@ -55,21 +81,19 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
             info = info.in_group()
         self._global_rank = info.replica * info.ranks + info.rank
         self._global_ranks = info.replicas * info.ranks
-        self._steps = self._examples // (batch_size * self._global_ranks)
-        if not self._steps:
+        self._batches_per_epoch = self._examples // (batch_size * self._global_ranks)
+        if not self._batches_per_epoch:
             needed = f"{self._global_ranks} ranks with batches of {batch_size} need {batch_size * self._global_ranks}"
             raise UsageError(f"{self._examples} examples are too few for a step: {needed}")
         self._epoch = -1
         self._order = torch.empty(0, dtype=torch.long)
         self._key = f"sampler of {self._examples}"
         self._next = 0  # the number of the next batch that the script receives
-        self._taken = 0  # batches since the last step
-        self._first_taken = 0
-        self._later_taken = set[int]()
-        self._seeks = 0
-        self._target: int | None = None
-        self._routed = False
-        self._sync = getattr(optimizer, "sync", None)
+        self._taken = _BatchesPerStep()
+        self._seeks = 0  # each seek makes the prefetched batches invalid
+        self._target: int | None = None  # the position of the last seek, if a peer had one
+        self._is_starting_loader = False
+        self._sync = getattr(optimizer, "sync", None)  # None with a Manager
         if self._sync is not None:
             self._sync.state.samplers.add(self)
             settings = {"length": self._examples, "batch size": batch_size, "seed": seed}
@@ -77,14 +101,25 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         route_loaders(StepSampler)
 
     def _resume_at(self) -> int:
+        """Returns the number of the batch with which a new iterator begins."""
+        if self._target:
+            return self._target
         step = self._optimizer.current_step()
-        return int(self._sync.data().get(self._key, step)) if self._sync else step
+        if self._sync is None:
+            return step
+        return int(self._sync.data().get(self._key, step))
+
+    def _is_behind_manager(self) -> bool:
+        """Returns whether a heal has moved a Manager past the next batch. A ReplicatedOptimizer calls `seek`."""
+        return self._sync is None and self._next < self._optimizer.current_step()
+
+    def _batches_from_next(self) -> Iterator[list[int]]:
+        return map(self.batch, itertools.count(self._next))
 
     def __iter__(self) -> Iterator[list[int]]:
-        def batches() -> Iterator[list[int]]:
-            return map(self.batch, itertools.count(self._next))
-
-        return batches() if self._routed else self.deliver(batches)
+        if self._is_starting_loader:  # `deliver` already counts what that loader yields
+            return self._batches_from_next()
+        return self.deliver(self._batches_from_next)
 
     def deliver(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Counts the batches that reach the script, and drops prefetched ones after a heal. Called by the DataLoader.
@@ -92,37 +127,30 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         Args:
             start: Returns a new iterator over the loader.
         """
-        self._taken = 0
-        self._first_taken = 0
-        self._later_taken = set()
+        self._taken = _BatchesPerStep()
         self._target = None
         while True:
-            self._next = self._target or self._resume_at()
+            self._next = self._resume_at()
             seeks = self._seeks
-            self._routed = True
+            self._is_starting_loader = True
             try:
                 batches = start()
             finally:
-                self._routed = False
-            while seeks == self._seeks and (self._sync or self._next >= self._optimizer.current_step()):
-                self._next = self._next + 1
-                self._taken = self._taken + 1
+                self._is_starting_loader = False
+            while seeks == self._seeks and not self._is_behind_manager():
+                self._next += 1
+                self._taken.current += 1
                 yield next(batches)
 
     def position(self) -> dict[str, int]:
         """Returns where to resume after the current step, if it took batches. Called by the optimizer."""
-        if not self._taken:
+        if not self._taken.current:
             return {}
-        # A script that fetches ahead takes more batches before its first step than before each later one.
-        regular = self._later_taken <= {self._taken}
-        return {self._key: self._next - (max(0, self._first_taken - self._taken) if regular else 0)}
+        return {self._key: self._next - self._taken.fetched_ahead()}
 
     def end_step(self) -> None:
         """Starts counting the batches of the next step. Called by the optimizer."""
-        if self._first_taken and self._taken:
-            self._later_taken.add(self._taken)
-        self._first_taken = self._first_taken or self._taken
-        self._taken = 0
+        self._taken.end_step()
 
     def seek(self, positions: Mapping[str, int]) -> None:
         """Continues at the position that the optimizer has loaded. Called by the optimizer.
@@ -130,13 +158,13 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         Args:
             positions: A peer's positions within the current step, which take precedence.
         """
-        self._seeks = self._seeks + 1
+        self._seeks += 1
         self._target = positions.get(self._key)
         self.end_step()
 
     def batch(self, step: int) -> list[int]:
         """Returns the dataset indices of this rank's batch number `step`. Without accumulation, that is its step."""
-        epoch, number = divmod(step, self._steps)
+        epoch, number = divmod(step, self._batches_per_epoch)
         if epoch != self._epoch:
             self._order = torch.empty(0, dtype=torch.long)  # two orders may not fit
             self._order = permutation(self._examples, self._seed + epoch)

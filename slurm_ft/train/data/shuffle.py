@@ -17,11 +17,16 @@ HINT = "use fewer examples, such as windows of tokens that do not overlap, or a 
 
 
 def permutation(examples: int, seed: int) -> torch.Tensor:
-    """Raises UsageError if it cannot fit in memory. The kernel would grant the memory, and kill a process later."""
+    """Returns the numbers below `examples` in the random order of `seed`.
+
+    Raises:
+        UsageError: They cannot fit in memory. The kernel would grant the memory, and kill a process later.
+    """
     size = examples * BYTES_PER_EXAMPLE
     need = f"shuffling {examples:,} examples needs {format_bytes(size)} of memory in each rank"
     if size > UNCHECKED_BYTES:
-        room = memory_ceiling() // int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        ranks_on_node = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        room = memory_ceiling() // ranks_on_node
         if size > room:
             raise UsageError(f"{need}, but at most {format_bytes(room)} are left for each", HINT)
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import UsageError
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 
 LAYOUT = "stream layout"
+_EXHAUSTED = object()
 
 
 class StreamLoader:
@@ -39,7 +40,8 @@ class StreamLoader:
                 "StreamLoader needs a loader with a state: use torchdata's StatefulDataLoader, or for a generator see "
                 "`slurm-ft docs replicas streaming-data`"
             )
-        if not hasattr(optimizer, "sync") or optimizer.sync.stream is not None:
+        is_optimizer_free = hasattr(optimizer, "sync") and optimizer.sync.stream is None
+        if not is_optimizer_free:
             raise UsageError("StreamLoader needs a ReplicatedOptimizer of its own: mix several streams in the dataset")
         self._loader = loader
         self._sync = optimizer.sync
@@ -49,7 +51,7 @@ class StreamLoader:
         self._key = f"stream {info.replica}.{self._rank}"
         self._layout = f"{info.replicas} x {info.ranks}"
         self._batches: Iterator[Any] | None = None
-        self._initial = ""
+        self._initial_position: str | None = None  # to which it rewinds before this rank's first commit
         self.epoch = 0
 
     def __iter__(self) -> StreamLoader:
@@ -58,44 +60,56 @@ class StreamLoader:
     def __next__(self) -> Any:
         if self._batches is None:
             self._batches = self._resume()
-        for batch in self._batches:
-            return batch
-        self._set_epoch(self.epoch + 1)
-        self._batches = iter(self._loader)
-        for batch in self._batches:
-            return batch
-        raise UsageError("this rank's loader yields no batches: the dataset needs at least one shard per rank")
+        batch = next(self._batches, _EXHAUSTED)
+        if batch is _EXHAUSTED:
+            self._set_epoch(self.epoch + 1)
+            self._batches = iter(self._loader)
+            batch = next(self._batches, _EXHAUSTED)
+        if batch is _EXHAUSTED:
+            raise UsageError("this rank's loader yields no batches: the dataset needs at least one shard per rank")
+        return batch
 
     def _set_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         for name in ("dataset", "sampler"):
-            if set_epoch := getattr(getattr(self._loader, name, None), "set_epoch", None):
+            part = getattr(self._loader, name, None)
+            set_epoch = getattr(part, "set_epoch", None)
+            if set_epoch:
                 set_epoch(epoch)
 
     def _resume(self) -> Iterator[Any]:
+        """Returns a new iterator over the loader, which begins behind this rank's last committed batch."""
         # Not the preview's position: all ranks share one preview, and the first pass is discarded.
         data = self._sync.state.data
-        if data.get(LAYOUT, self._layout) != self._layout:
-            raise UsageError(
-                f"the data stream was sharded for {data[LAYOUT]} (replicas x ranks), and this run has {self._layout}: "
-                "resume with the same numbers, or use GlobalBatchLoader, which allows any"
-            )
-        if LAYOUT in data and not any(key.endswith(f".{self._rank}") for key in data):
-            raise UsageError("the checkpoint lacks this rank's stream position: write it with optimizer.save()")
-        if position := data.get(self._key, self._initial):
+        if LAYOUT in data:
+            self._check_stored_positions(data)
+        position = data.get(self._key, self._initial_position)
+        if position:
             epoch, state = deserialize(position, "the loader's state")
             self._set_epoch(epoch)
             self._loader.load_state_dict(state)
         batches: Iterator[Any] = iter(self._loader)
-        self._initial = position or self._position()
+        self._initial_position = position if position else self._position()
         return batches
+
+    def _check_stored_positions(self, data: Mapping[str, Any]) -> None:
+        """Raises UsageError unless this rank can continue from the positions in `data`."""
+        if data[LAYOUT] != self._layout:
+            raise UsageError(
+                f"the data stream was sharded for {data[LAYOUT]} (replicas x ranks), and this run has {self._layout}: "
+                "resume with the same numbers, or use GlobalBatchLoader, which allows any"
+            )
+        if not any(key.endswith(f".{self._rank}") for key in data):
+            raise UsageError("the checkpoint lacks this rank's stream position: write it with optimizer.save()")
 
     def _position(self) -> str:
         return serialize((self.epoch, self._loader.state_dict()))
 
     def attachment(self) -> bytes:
         """Returns this rank's position for its peers. Called by the optimizer."""
-        return b"" if self._batches is None else json.dumps([self._key, self._position()]).encode()
+        if self._batches is None:
+            return b""
+        return json.dumps([self._key, self._position()]).encode()
 
     def end_step(self, attachments: Sequence[bytes], rewind: bool) -> None:
         """Records the positions of a committed step. Called by the optimizer.
@@ -105,7 +119,8 @@ class StreamLoader:
             rewind: Whether this rank must read its batches again.
         """
         if attachments:
+            positions = dict(json.loads(attachment) for attachment in attachments)
             state = self._sync.state
-            state.data = state.data | dict(map(json.loads, attachments)) | {LAYOUT: self._layout}
+            state.data = state.data | positions | {LAYOUT: self._layout}
         if rewind:
             self._batches = None

@@ -144,9 +144,9 @@ class OutageSimulation(Simulation):
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
-            self._vote({0: step}, lambda *_: self._refusal(names, [agent.name for agent in step.agents]))
+            self._vote({0: step}, lambda *_: self._answer(names, [agent.name for agent in step.agents]))
 
-    def _refusal(self, names, reachable):
+    def _answer(self, names, reachable):
         sent = []
         peers = SimpleNamespace(names=names, send=lambda name, message: sent.append(message["type"]))
         peers.get = lambda name: SimpleNamespace(replica=0)
@@ -156,7 +156,7 @@ class OutageSimulation(Simulation):
         head.request(reachable[0], {"id": "vote", "received": self.now, "members": [], "is_minority": True}, self.now)
         for name in reachable:
             head.pong(name, {"round": self.now}, self.now)
-        return "" if "confirmed" in sent else "not confirmed"
+        return fencing.Confirmed() if "confirmed" in sent else fencing.Refused("not confirmed")
 
     # --- the training --------------------------------------------------------------------------------------------
 
@@ -202,7 +202,7 @@ class OutageSimulation(Simulation):
         step = self._intact_step(replica)
         return step if step and not any(agent.host in self.cut for agent in step.agents) else None
 
-    def _vote(self, members, refusal=lambda *_: ""):
+    def _vote(self, members, request_confirmation=lambda *_: fencing.Confirmed()):
         """Heals as torchft does, by the highest version, and commits. A restart resumes from the last step."""
         fresh = partial(Copy, self.replicas, self.committed, self.results[self.committed])
         copies = [self.copies.setdefault((r, step.agents[0].attempt), fresh()) for r, step in members.items()]
@@ -214,7 +214,7 @@ class OutageSimulation(Simulation):
             if version < quorum.max_step:
                 copy.step = donor.step
                 copy.result = donor.result
-        with mock.patch.object(fencing, "refusal", refusal):
+        with mock.patch.object(fencing, "request_confirmation", request_confirmation):
             for copy in copies:
                 copy.fence._quorum(step=copy.step, quorum=quorum, init_sync=False)
                 if copy.fence.should_commit(0, copy.step, True, timedelta(seconds=1)):

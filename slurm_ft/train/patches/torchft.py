@@ -189,8 +189,8 @@ def patch_http_address(module: Any, host: Callable[[], str]) -> None:
 
 
 @contextlib.contextmanager
-def stable_replica_id(seed: str) -> Iterator[None]:
-    """Makes Managers created in this context derive their UUID from `seed`. With an empty seed it stays random."""
+def stable_replica_id(seed: str | None) -> Iterator[None]:
+    """Makes Managers created in this context derive their UUID from `seed`. Without a seed it stays random."""
     with contextlib.ExitStack() as stack:
         if seed:
             with applying("stable_replica_id"):

@@ -39,11 +39,13 @@ class BatchDigests:
         self._history: defaultdict[str, list[str]] = defaultdict(list)
 
     def on_commit(self, members: int) -> None:
+        """Starts to observe the next steps, if this commit had more members than any before."""
         if members <= self._most_members:
             return
         self._most_members = members
         info = RankInfo.from_environ()
-        if info.replicas > 1 and info.rank < OBSERVED_RANKS and progress.channel():
+        is_observed = info.replicas > 1 and info.rank < OBSERVED_RANKS
+        if is_observed and progress.channel():
             self._steps_left = OBSERVED_STEPS
             observer.before_update.subscribe(self._before_update)
 
@@ -76,6 +78,7 @@ class BatchDigests:
                 self._add(f"labels {index}", [tensor])
 
     def _add(self, part: str, tensors: list[torch.Tensor]) -> None:
+        """Adds this step's value of one part of the batch, and reports the digest of its last few steps."""
         values = [tensor.detach().flatten()[:VALUES_PER_TENSOR].tolist() for tensor in tensors]
         self._history[part].append(_digest(values))
         recent = self._history[part][-STEPS_PER_DIGEST:]

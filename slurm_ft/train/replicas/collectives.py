@@ -42,6 +42,7 @@ def buckets(tensors: Sequence[torch.Tensor], limit: int = BUCKET_BYTES) -> Itera
 
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Copies the tensors into one flat tensor."""
     return torch.cat([tensor.reshape(-1) for tensor in tensors])
 
 
@@ -52,6 +53,7 @@ def unflatten(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Te
 
 
 def unflatten_into(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+    """Copies the values of `flat` back into the tensors."""
     for tensor, values in zip(tensors, unflatten(flat, tensors), strict=True):
         tensor.detach().copy_(values)
 
@@ -59,8 +61,10 @@ def unflatten_into(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the sum of a tensor's bit patterns, on its device. Unlike a sum of floats, it is exact."""
     words = tensor.contiguous().view(-1).view(INTEGERS.get(tensor.element_size(), torch.int32))
-    first, *others = (part.sum() for part in words.split(BUCKET_BYTES // 4))  # sum() copies to int64
-    return torch.stack([first, *others]).sum() if others else first
+    sums = [part.sum() for part in words.split(BUCKET_BYTES // 4)]  # in parts, because sum() copies to int64
+    if len(sums) == 1:
+        return sums[0]
+    return torch.stack(sums).sum()
 
 
 def has_failed(manager: Manager) -> bool:
@@ -100,12 +104,14 @@ def gather_bytes(manager: Manager, own: bytes, index: int, sizes: Sequence[int],
 
     The parts hold pickled positions of loaders. Unless all are signed, the sync step fails, and none is returned.
     """
-    sizes = [size + signing.SIGNATURE_BYTES if size else 0 for size in sizes]
-    joined = torch.zeros(sum(sizes), dtype=torch.uint8)
-    if sizes[index]:
-        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(signing.sign(POSITION, own)), dtype=torch.uint8))
+    signed_sizes = [size + signing.SIGNATURE_BYTES if size else 0 for size in sizes]
+    joined = torch.zeros(sum(signed_sizes), dtype=torch.uint8)
+    if signed_sizes[index]:
+        signed = bytearray(signing.sign(POSITION, own))
+        own_part = joined.split(signed_sizes)[index]
+        own_part.copy_(torch.frombuffer(signed, dtype=torch.uint8))
     joined = sum_across(manager, joined.to(device)).cpu()
-    return verified(manager, [part.numpy().tobytes() for part in joined.split(sizes)])
+    return verified(manager, [part.numpy().tobytes() for part in joined.split(signed_sizes)])
 
 
 def verified(manager: Manager, parts: Sequence[bytes]) -> list[bytes]:
@@ -125,7 +131,9 @@ def broadcast_across(
     copies = list(tensors)
     for bucket in buckets(tensors):
         parts = [tensors[index].to(device) for index in bucket]
-        flat = flatten(parts) if source else flatten(parts).zero_()
+        flat = flatten(parts)
+        if not source:
+            flat.zero_()
         sum_across(manager, flat.view(torch.uint8))
         for index, copy in zip(bucket, unflatten(flat, parts), strict=True):
             copies[index] = copy.to(tensors[index].device)

@@ -10,7 +10,7 @@ import math
 import os
 import queue
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from slurm_ft import env
@@ -53,8 +53,20 @@ def wait_for_turn(
             a controller.
     """
     if has_handover():
-        return _ask_controller(id, step, member, awaited, is_first=ahead is not None and not remaining(ahead))
-    assert ahead is not None and is_written is not None
+        is_first = ahead is not None and not remaining(ahead)
+        return _wait_for_controller(id, step, member, awaited, is_first)
+    assert ahead is not None
+    assert is_written is not None
+    return _wait_for_peers(member, ahead, is_written)
+
+
+def remaining(members: Sequence[str]) -> list[str]:
+    """Returns the members that the agent has not reported as lost."""
+    return survivors.not_lost(members)
+
+
+def _wait_for_peers(member: str, ahead: Sequence[str], is_written: Callable[[], bool]) -> bool:
+    """Returns True once all replicas `ahead` are lost or silent, or False once one of them has written the model."""
     while True:
         ahead = remaining(ahead)
         is_next = not ahead or set(ahead) <= set(_silent_peers(member))
@@ -65,36 +77,42 @@ def wait_for_turn(
         time.sleep(POLL_INTERVAL)
 
 
-def remaining(members: Sequence[str]) -> list[str]:
-    """Returns the members that the agent has not reported as lost."""
-    return [name for name in members if name not in survivors.lost]
+def _wait_for_controller(id: str, step: int, member: str, awaited: str, is_first: bool) -> bool:
+    """Returns True once the controller gives this replica the `awaited` turn, or False once it lets it leave.
 
-
-def _ask_controller(id: str, step: int, member: str, awaited: str, is_first: bool) -> bool:
-    """Only the first replica gives up on a silent controller, and takes its turn. The others cannot know whether
-    that has succeeded, and their agents end them if no controller returns."""
+    Only the first replica gives up on a silent controller, and takes its turn. The others cannot know whether that has
+    succeeded, and their agents end them if no controller returns.
+    """
     replies: queue.SimpleQueue[Mapping[str, Any]] = queue.SimpleQueue()
     progress.COMMANDS["final_turn"] = replies.put
     timeout = CONTROLLER_TIMEOUT if is_first else math.inf
-    began = checked_at = time.monotonic()
+    began = time.monotonic()
+    checked_at = began
     silent: list[str] = []
     while time.monotonic() - began < timeout:
         if time.monotonic() - checked_at > STATUS_INTERVAL:
             silent = _silent_peers(member)
             checked_at = time.monotonic()
         progress.send("final_save", id=id, step=step, is_first=is_first, silent=silent)
-        try:
-            while (reply := replies.get(timeout=POLL_INTERVAL))["id"] != id or reply["turn"] not in (awaited, "leave"):
-                timeout = math.inf  # another replica may have got the turn
-        except queue.Empty:
-            continue
-        return bool(reply["turn"] == awaited)
+        for reply in _until_quiet(replies):
+            if reply["id"] == id and reply["turn"] in (awaited, "leave"):
+                return bool(reply["turn"] == awaited)
+            timeout = math.inf  # another replica may have got the turn
     return True
+
+
+def _until_quiet(replies: queue.SimpleQueue[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+    """Yields replies until none has come for POLL_INTERVAL."""
+    while True:
+        try:
+            yield replies.get(timeout=POLL_INTERVAL)
+        except queue.Empty:
+            return
 
 
 def _silent_peers(member: str) -> list[str]:
     """Returns the replicas whose heartbeats have stopped, unless the script has shut all its Managers down."""
-    status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
+    status = lighthouse.current_status()
     if status.heartbeats.get(member, math.inf) > lighthouse.MAX_HEARTBEAT_AGE:
         return []
     silent = sorted((age, name) for name, age in status.heartbeats.items() if age > SILENCE)

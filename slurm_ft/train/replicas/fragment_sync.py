@@ -20,6 +20,10 @@ from slurm_ft.train.state.shards import local_shard
 from slurm_ft.train.state.tensor_bytes import is_plain
 
 
+def _fits_in_bucket(weight: torch.Tensor) -> bool:
+    return bool(is_plain(weight) and weight.is_contiguous() and weight.numel() > 0)
+
+
 class FragmentSync:
     """Replaces three parts of a fragment's sync step. They run in the order in which they are defined."""
 
@@ -36,21 +40,26 @@ class FragmentSync:
     def applies(self) -> bool:
         """Returns whether the fragment can use this class. Equal ranks of all replicas agree on that."""
         fragment = self._fragment
-        weights = self._weights().values()
-        needs_the_room = fragment.delay or fragment.quantizes  # for activations, or for the quantized copies
+        if fragment.delay or fragment.quantizes:  # the room is needed for activations, or for the quantized copies
+            return False
         # Nobody clears the gradient of a frozen parameter, so its bucket would never be freed.
-        is_trained = all(parameter.requires_grad for parameter in fragment.module.parameters())
-        are_flat = all(is_plain(weight) and weight.is_contiguous() and weight.numel() for weight in weights)
-        return not needs_the_room and is_trained and are_flat and len({weight.device for weight in weights}) == 1
+        if not all(parameter.requires_grad for parameter in fragment.module.parameters()):
+            return False
+        weights = self._weights().values()
+        devices = {weight.device for weight in weights}
+        return len(devices) == 1 and all(_fits_in_bucket(weight) for weight in weights)
 
     def compute_gradients(self) -> None:
+        """Uploads the shared weights, and computes the pseudo-gradients directly into buckets."""
         fragment = self._fragment
         fragment.gradients.clear()  # those of a failed try
         names, weights = zip(*self._weights().items(), strict=True)
         # The allocator and the timeout of a collective must cope with the largest shard anyway.
-        for bucket in buckets(weights, max(BUCKET_BYTES, weights[-1].nbytes)):
+        bucket_bytes = max(BUCKET_BYTES, weights[-1].nbytes)
+        for bucket in buckets(weights, bucket_bytes):
             members = [weights[index] for index in bucket]
-            self._buckets.append(members[0].new_empty(sum(member.numel() for member in members)))
+            elements = sum(member.numel() for member in members)
+            self._buckets.append(members[0].new_empty(elements))
             for index, gradient in zip(bucket, unflatten(self._buckets[-1], members), strict=True):
                 name = names[index]
                 self._uploaded[name] = fragment.original_parameters[name].to(gradient.device)
@@ -59,6 +68,7 @@ class FragmentSync:
         self._uploaded[names[-1]] = fragment.original_parameters[names[-1]]
 
     def start_averages(self) -> None:
+        """Starts the all-reduce of each bucket."""
         while self._buckets:
             self._fragment.pending_work.append(self._fragment.manager.allreduce(self._buckets.pop()))
 

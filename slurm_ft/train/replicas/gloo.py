@@ -34,7 +34,8 @@ def install(module: Any, aborted: Callable[[], bool]) -> None:
         while not futures.wait([result], POLL_INTERVAL).done:
             if aborted():
                 raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")
-            if (waited := time.monotonic() - began) > limit.seconds:
+            waited = time.monotonic() - began
+            if waited > limit.seconds:
                 limit.on_expired()
                 raise TimeoutError(f"the replicas did not connect within {waited:.0f} s")
         group = result.result()

@@ -1,8 +1,8 @@
-"""Keeps the calls of an NCCL process group apart from its abort, which comes from another thread and frees the
-communicator.
+"""Prevents an NCCL process group from being aborted in the middle of a call.
 
-Neither of torch's backends does that. The original one polls the freed communicator for the end of the launch, until
-TORCH_NCCL_NONBLOCKING_TIMEOUT. nccl2 uses the freed memory, in a collective or in a second abort.
+An abort comes from another thread, and frees the communicator. Neither of torch's backends guards against that. The
+original one polls the freed communicator for the end of the launch, until TORCH_NCCL_NONBLOCKING_TIMEOUT. nccl2 uses
+the freed memory, in a collective or in a second abort.
 
 Importing this module needs only the standard library.
 """
@@ -43,6 +43,7 @@ class GuardedGroup:
         return call
 
     def abort(self) -> None:
+        """Aborts the group once, after a short wait for a running call."""
         with self._aborting:
             if self._is_aborted:
                 return

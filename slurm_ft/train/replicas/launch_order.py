@@ -19,7 +19,7 @@ from slurm_ft.train.replicas.survivors import is_nccl
 
 
 def install(module: Any) -> None:
-    """`module` is torchft.manager."""
+    """Makes each request for a quorum wait for it, where the order matters. `module` is torchft.manager."""
     torchft_patches.after_quorum_request(module, _wait_for_quorum)
 
 
@@ -30,6 +30,9 @@ def matters(manager: Any) -> bool:
 
 
 def _wait_for_quorum(manager: Any) -> None:
-    """Leaves a failure of the quorum to `wait_quorum`, where the program expects it."""
-    if matters(manager) and (quorum := ManagerView(manager).quorum_future) is not None:
+    """Waits for the requested quorum. Its failure is left to `wait_quorum`, where the program expects it."""
+    if not matters(manager):
+        return
+    quorum = ManagerView(manager).quorum_future
+    if quorum is not None:
         futures.wait([quorum])

@@ -33,18 +33,26 @@ class LighthouseStatus:
 
     def has_passed(self, member: str, step: int) -> bool:
         """Returns whether other replicas have trained on without `member`, whose state has `step` sync steps."""
-        return member not in self.members and any(theirs >= step for theirs in self.members.values())
+        if member in self.members:
+            return False
+        return any(their_step >= step for their_step in self.members.values())
+
+    @property
+    def alive(self) -> set[str]:
+        """The IDs of all replicas with a recent heartbeat."""
+        return {name for name, age in self.heartbeats.items() if age < MAX_HEARTBEAT_AGE}
 
     @property
     def replicas(self) -> set[str]:
         """The names (`replica_N`) of all replicas with a recent heartbeat."""
-        return {name.split(":")[0] for name, age in self.heartbeats.items() if age < MAX_HEARTBEAT_AGE}
+        return {name.split(":")[0] for name in self.alive}
 
 
 def parse_status(page: str) -> LighthouseStatus:
     """Parses the response to `GET /status`."""
     versions, heartbeats = status_page.parse(page)
-    return LighthouseStatus({name: fencing.step_of(version) for name, version in versions.items()}, heartbeats)
+    steps = {name: fencing.step_of(version) for name, version in versions.items()}
+    return LighthouseStatus(steps, heartbeats)
 
 
 def fetch_status(url: str, timeout: float = 2.0) -> LighthouseStatus | None:
@@ -58,6 +66,12 @@ def fetch_status(url: str, timeout: float = 2.0) -> LighthouseStatus | None:
             return parse_status(response.read().decode(errors="replace"))
     except (OSError, ValueError):
         return None
+
+
+def current_status() -> LighthouseStatus:
+    """Returns the status of this rank's Lighthouse. It has no replicas if the Lighthouse does not respond."""
+    status = fetch_status(configured_url())
+    return LighthouseStatus() if status is None else status
 
 
 def configured_url(environ: Mapping[str, str] = os.environ) -> str:

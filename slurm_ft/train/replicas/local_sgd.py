@@ -59,7 +59,8 @@ def retry_failed_syncs(sync: Any) -> None:
     for fragment in fragments(sync):
         diloco.share_in_place(fragment)
         fragment.target.use_bucketization = False  # torchft copies back only its last bucket, so replicas would diverge
-        if (parts := FragmentSync(fragment)).applies():
+        parts = FragmentSync(fragment)
+        if parts.applies():
             diloco.replace_sync(fragment, parts.compute_gradients, parts.start_averages, parts.exchange_weights)
     torchft_patches.set_sync_hook(sync, _RetryingHook(sync, manager).after_step)
 
@@ -73,21 +74,26 @@ def _sync_early_after_restart(sync: Any) -> None:
         return
     view = SyncView(sync)
     hook = view.step_hook
-    first_step = True
+    is_first_step = True
+
+    def has_no_state() -> bool:
+        return bool(view.local_step == 0 and view.manager.current_step() == 0)
 
     def after_step(*hook_args: Any) -> None:
-        nonlocal first_step
-        if first_step and view.local_step == 0 and view.manager.current_step() == 0:
+        nonlocal is_first_step
+        if is_first_step and has_no_state():
             view.skip_to_sync()
-        first_step = False
+        is_first_step = False
         hook(*hook_args)
 
     torchft_patches.set_sync_hook(sync, after_step)
 
 
 def _check_process_group(sync: Any) -> None:
-    """Raises UsageError if the replica has several ranks and no process group. torchft only connects equal ranks of
-    different replicas."""
+    """Raises UsageError if the replica has several ranks and no process group.
+
+    torchft only connects equal ranks of different replicas.
+    """
     ranks = ManagerView(SyncView(sync).manager).ranks_per_replica
     if ranks > 1 and not torch.distributed.is_initialized():
         raise UsageError(
@@ -111,7 +117,8 @@ def _check_fragments(sync: Any) -> None:
                     "put modules with tied weights into the same fragment, or pass disjoint torch.nn.ParameterLists",
                 )
             places[parameter] = place
-    if missing := trained - places.keys():
+    missing = trained - places.keys()
+    if missing:
         text = f"DiLoCo's fragments lack {len(missing)} of the inner optimizer's {len(trained)} parameters"
         warn("unsynchronized_parameters", f"{text}, which will differ between replicas; add them to a fragment")
 
@@ -188,16 +195,20 @@ class _RetryingHook:
             view.max_retries = limit
         if not self._manager.committed:
             view.commit_failures = failures
-            if fragments(self._sync.target):  # LocalSGD keeps its work
+            is_diloco = bool(fragments(self._sync.target))
+            if is_diloco:  # LocalSGD keeps its work
                 self._manager.on_sync_event(SyncEvent.INTERVAL_DROPPED)
 
     def _retry_until_committed(self, *hook_args: Any) -> None:
         """Repeats the sync step until it commits, or MAX_TRIES votes in a row have failed with no link to blame."""
-        tries = 0
+        failed_tries = 0
         while not self._manager.committed:
             self._manager.on_sync_event(SyncEvent.TRY_FAILED, self._manager.members)
-            tries = 0 if self._manager.link_failed else tries + 1
-            if tries == MAX_TRIES:
+            if self._manager.link_failed:  # the controller decides how long to retry
+                failed_tries = 0
+            else:
+                failed_tries += 1
+            if failed_tries == MAX_TRIES:
                 return
             logger.warning("the sync step failed; retrying")
             report_retry()
@@ -205,7 +216,10 @@ class _RetryingHook:
 
     def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
         """Keeps the local weights that torchft discards after a failed vote, for `_retry`."""
-        self._uncommitted = None if self._manager.committed else (fragment, weights)
+        if self._manager.committed:
+            self._uncommitted = None
+        else:
+            self._uncommitted = fragment, weights
 
     def _retry(self, *hook_args: Any) -> None:
         """Restores the local weights that torchft has rolled back, and runs the sync step again."""

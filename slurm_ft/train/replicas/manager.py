@@ -3,7 +3,9 @@
     from slurm_ft.train.ft import DistributedDataParallel, Manager
 
 Both take torchft's arguments. A program that slurm-ft starts also gets them when it imports from torchft.
-sync_state.py has the phases of a sync step, and what each event changes.
+
+A sync step runs through `start_quorum`, `allreduce` and `should_commit`, so start reading there. sync_state.py has its
+phases, and what each event changes.
 """
 
 from __future__ import annotations
@@ -12,12 +14,10 @@ import contextlib
 import inspect
 import os
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from datetime import timedelta
-from math import inf
 from typing import Any
 
 import torch
@@ -34,8 +34,9 @@ from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import fencing, lighthouse, survivors
+from slurm_ft.train.replicas import fencing, lighthouse, outsiders, survivors, work_time
 from slurm_ft.train.replicas.batch_digests import BatchDigests
+from slurm_ft.train.replicas.default_transport import default_transport, open_directory
 from slurm_ft.train.replicas.failed_syncs import FailedSyncs
 from slurm_ft.train.replicas.healing.barrier import HealBarrier, is_healing
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
@@ -53,9 +54,9 @@ from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.runtime.communication import rendezvous
-from slurm_ft.train.runtime.communication.address import own_address, state_address, url_host
+from slurm_ft.train.runtime.communication.address import own_address, url_host
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
-from slurm_ft.train.runtime.monitors import protection, utilization
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.stopping import pause
@@ -65,65 +66,19 @@ __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 
 PUBLIC_STATE = ("heals", "syncs", "committed", "link_failed", "required_members", "catching_up", "contributes")
 """The fields of a SyncState that live in plain attributes of its Manager, which a script or a subclass may set."""
-DISCOVERY_TIMEOUT = 3.0
-"""Seconds within which a restarted Lighthouse receives a heartbeat from every live replica."""
-POLL_INTERVAL = 0.1
 QUORUM_INTERVALS = 4
 """A rank waits for a quorum for at least this many sync intervals."""
-
-_has_directory = False
-"""A rank has one entry in the directory, which belongs to its first Manager."""
 
 
 class TornStateError(RuntimeError):
     """A transfer has partly overwritten this rank's state, and no peer is left to complete it."""
 
 
-def _default_transport() -> PeerTransport[Any] | None:
-    """Returns what stands in for torchft's unauthenticated transport, or None without a key.
-
-    All replicas must make the same choice, so it depends only on the secret, which they share.
-    """
-    try:
-        transport = PeerTransport[Any](NO_TIMEOUT, host=state_address(os.environ))
-    except UsageError:  # the run's secret is not visible here
+def _replica_id_seed(environ: Mapping[str, str]) -> str | None:
+    """Returns a string that stays the same when this replica restarts on this node, or None without an agent."""
+    if env.SOCKET not in environ:
         return None
-    transport.trusted = True
-    transport.pickles_state = True
-    return transport
-
-
-def _open_directory(transport: Any) -> Directory | None:
-    """Returns the directory of this rank's peers, or None outside a run. `transport` is the Manager's."""
-    global _has_directory
-    if _has_directory or env.SOCKET not in os.environ or not os.environ.get(env.RUN):
-        return None
-    _has_directory = True
-    if not isinstance(transport, PeerTransport):
-        transport = _default_transport()
-    return Directory(transport, os.environ) if transport else None
-
-
-def _replica_id_seed(environ: Mapping[str, str]) -> str:
-    """Returns a string that stays the same when this replica restarts on this node, or "" without an agent."""
-    return "#".join(environ.get(name, "") for name in (env.RUN, env.REPLICA, env.HOST)) if env.SOCKET in environ else ""
-
-
-def _timestamp() -> Any:
-    """Returns a timestamp. On an accelerator it is an event in the stream, because kernels run asynchronously."""
-    if not torch.accelerator.is_available():
-        return time.monotonic()
-    try:
-        event = torch.Event(torch.accelerator.current_accelerator(), enable_timing=True)
-        event.record()
-    except RuntimeError:  # this accelerator has no timing events, which must not stop training
-        return None
-    return event
-
-
-def _elapsed(begin: Any, end: Any) -> float:
-    """Returns the seconds between two results of `_timestamp`."""
-    return float(end - begin if isinstance(begin, float) else begin.elapsed_time(end) / 1000)
+    return "#".join(environ.get(name, "") for name in (env.RUN, env.REPLICA, env.HOST))
 
 
 class Manager(ManagerBase):
@@ -160,13 +115,15 @@ class Manager(ManagerBase):
             all replicas if the loop handles that itself.
     """
 
-    _fence: fencing.FencedClient | None = None
-    _directory: Directory | None = None
-    _provider: Provider | None = None
-    _joiner: Joiner | None = None
-    _watchdog: Watchdog | None = None
-    _failed_syncs: FailedSyncs | None = None
-    _guard: IntervalGuard | None = None
+    # The optional parts, and when a Manager has them.
+    _fence: fencing.FencedClient | None = None  # with the run's own Lighthouse
+    _directory: Directory | None = None  # in a run, if this is the rank's first Manager
+    _provider: Provider | None = None  # with a directory
+    _joiner: Joiner | None = None  # with a directory, if the peers were training at the start
+    _watchdog: Watchdog | None = None  # with an agent, and an in-process gloo or NCCL group
+    _failed_syncs: FailedSyncs | None = None  # with a controller
+    _guard: IntervalGuard | None = None  # with DiLoCo or LocalSGD
+
     _unchecked_device: torch.device | None = None  # of the all-reduces since the last check
     _server = DeferredServer()
     _last_sync_state = SyncState()
@@ -184,6 +141,8 @@ class Manager(ManagerBase):
     checks_gradients = True
     compares_batches = True  # not where slurm-ft divides the data
 
+    # --- Construction ------------------------------------------------------------------------------------------------
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if not automatic.has_hooks():
             watch_own_manager()
@@ -192,28 +151,20 @@ class Manager(ManagerBase):
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
         self._votes_before_save = 0
-        self._timer = utilization.WorkTimer(_timestamp, _elapsed)
-        seed = _replica_id_seed(os.environ)
-        if seed:
-            # torchft defaults to the hostname, which peers may be unable to resolve.
-            kwargs.setdefault("hostname", url_host(own_address(os.environ)))
-        given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs)
-        if given.arguments.get("checkpoint_transport") is None:
-            given.arguments["checkpoint_transport"] = _default_transport()
-        transport = given.arguments["checkpoint_transport"]
-        if transport is None and os.environ.get(env.RUN):
-            log_warning("the run's key is unusable here, so heals are not authenticated: see `slurm-ft docs security`")
-        directory = _open_directory(transport)
-        self._directory = directory
+        self._timer = work_time.create_timer()
         self._server = DeferredServer()
-        with torchft_patches.stable_replica_id(seed), contextlib.ExitStack() as stack:
+
+        id_seed = _replica_id_seed(os.environ)
+        has_agent = id_seed is not None
+        arguments = self._complete_arguments(args, kwargs, has_agent)
+        directory = open_directory(arguments.arguments["checkpoint_transport"])
+        self._directory = directory
+        with torchft_patches.stable_replica_id(id_seed), contextlib.ExitStack() as stack:
             if directory is not None:
                 stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
-            super().__init__(*given.args, **given.kwargs)
-        view = self._view
-        if majority := os.environ.get(env.MAJORITY):
-            self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
-        view.client = QuorumClient(self._fence or view.client, needs_new_group=bool(seed))
+            super().__init__(*arguments.args, **arguments.kwargs)
+
+        self._wrap_client(reuses_id=has_agent)
         if watched := survivors.watched(self):
             self._watch_collectives(watched)
         self._heal_barrier = HealBarrier(self, self._watchdog)
@@ -221,10 +172,43 @@ class Manager(ManagerBase):
         if self.joining:
             self.on_sync_event(SyncEvent.FELL_BEHIND)
         if directory is not None:
-            pause.announce(pause.PEERS)
-            self._provider = Provider(self, directory)
-            self._joiner = Joiner(self, directory) if self.joining else None
-            view.client.listeners = [part.on_quorum for part in (self._provider, self._joiner) if part]
+            self._set_up_catching_up(directory)
+
+    def _complete_arguments(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], has_agent: bool
+    ) -> inspect.BoundArguments:
+        """Returns the arguments for torchft's constructor, with slurm-ft's default hostname and transport."""
+        if has_agent:
+            # torchft defaults to the hostname, which peers may be unable to resolve.
+            kwargs.setdefault("hostname", url_host(own_address(os.environ)))
+        signature = inspect.signature(super(ManagerBase, self).__init__)
+        bound = signature.bind_partial(*args, **kwargs)
+        if bound.arguments.get("checkpoint_transport") is not None:
+            return bound
+        transport = default_transport()
+        if transport is None and os.environ.get(env.RUN):
+            log_warning("the run's key is unusable here, so heals are not authenticated: see `slurm-ft docs security`")
+        bound.arguments["checkpoint_transport"] = transport
+        return bound
+
+    def _wrap_client(self, reuses_id: bool) -> None:
+        """Routes torchft's quorum requests and votes through a QuorumClient, and through the fence if there is one."""
+        view = self._view
+        client = view.client
+        if majority := os.environ.get(env.MAJORITY):
+            self._fence = fencing.FencedClient(client, int(majority), view.ranks_per_replica)
+            client = self._fence
+        view.client = QuorumClient(client, needs_new_group=reuses_id)
+
+    def _set_up_catching_up(self, directory: Directory) -> None:
+        """Creates the parts that offer this rank's state to joining peers, and that fetch a peer's while it joins."""
+        pause.announce(pause.PEERS)
+        self._provider = Provider(self, directory)
+        listeners = [self._provider.on_quorum]
+        if self.joining:
+            self._joiner = Joiner(self, directory)
+            listeners.append(self._joiner.on_quorum)
+        self._view.client.listeners = listeners
 
     def _watch_collectives(self, watched: survivors.WatchedManager) -> None:
         """Creates the parts that end a wait for a lost or hung peer."""
@@ -239,8 +223,11 @@ class Manager(ManagerBase):
         if has_controller():
             self._failed_syncs = FailedSyncs(self._view)
 
+    # --- The state of the sync step ----------------------------------------------------------------------------------
+
     @property
     def sync_step_state(self) -> SyncState:
+        """This rank's SyncState, with any changes that a script has made to the attributes in PUBLIC_STATE."""
         return replace(self._last_sync_state, **{name: getattr(self, name) for name in PUBLIC_STATE})
 
     @sync_step_state.setter
@@ -263,6 +250,14 @@ class Manager(ManagerBase):
         return self._view.client.quorum
 
     @property
+    def members(self) -> frozenset[str]:
+        """The replica IDs in the last quorum."""
+        quorum = self.last_quorum
+        if quorum is None:
+            return frozenset()
+        return frozenset(quorum.replica_ids)
+
+    @property
     def not_without(self) -> frozenset[str]:
         """The former name of `required_members`."""
         return self.required_members
@@ -278,19 +273,31 @@ class Manager(ManagerBase):
 
     @warming_up.setter
     def warming_up(self, value: bool) -> None:
-        if value or self.warming_up:
-            self.sync_step_state = replace(
-                self.sync_step_state, phase=SyncPhase.WARMING_UP if value else SyncPhase.TRAINING
-            )
+        if value:
+            self.sync_step_state = replace(self.sync_step_state, phase=SyncPhase.WARMING_UP)
+        elif self.warming_up:
+            self.sync_step_state = replace(self.sync_step_state, phase=SyncPhase.TRAINING)
+
+    # --- Healing and joining -----------------------------------------------------------------------------------------
 
     def on_healed(self) -> None:
         """Records and reports a heal. Runs in the training thread, right after torchft has loaded a peer's state."""
-        used_copy = getattr(self._view.transport, "has_local_state", False)
-        has_outdated_weights = used_copy and self.interval is not None and self.interval.averages_weights
-        self.on_sync_event(SyncEvent.HEALED, self.interval is not None, has_outdated_weights)
-        if self.interval is not None:
+        if self.interval is None:
+            self.on_sync_event(SyncEvent.HEALED, False, False)
+        else:
+            used_copy = getattr(self._view.transport, "has_local_state", False)
+            has_outdated_weights = used_copy and self.interval.averages_weights
+            self.on_sync_event(SyncEvent.HEALED, True, has_outdated_weights)
             self.interval.reset_weights()
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
+
+    @property
+    def _donor(self) -> str | None:
+        """The ID of the peer from which the last quorum healed this rank, if any."""
+        index = getattr(self.last_quorum, "recover_src_replica_rank", None)
+        if index is None:
+            return None
+        return str(self.last_quorum.replica_ids[index])
 
     @property
     def lineage(self) -> int:
@@ -306,8 +313,7 @@ class Manager(ManagerBase):
     @property
     def is_left_behind(self) -> bool:
         """Whether the peers have trained on without this replica, as during its evaluation. Asks the Lighthouse."""
-        status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
-        return status.has_passed(self._view.replica_id, self.current_step())
+        return lighthouse.current_status().has_passed(self._view.replica_id, self.current_step())
 
     def announce_handover(self) -> None:
         """Declares that any replica can write the final model, so that none needs to repeat a step for that."""
@@ -316,9 +322,13 @@ class Manager(ManagerBase):
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         super().load_state_dict(state_dict)
-        if self._fence:
-            from_peer = self._view.pending_state_dict is not None
-            self._fence.lineage = self._fence.quorum.lineage if from_peer else state_dict.get("lineage", 0)
+        if self._fence is None:
+            return
+        is_from_peer = self._view.pending_state_dict is not None
+        if is_from_peer:
+            self._fence.lineage = self._fence.quorum.lineage
+        else:
+            self._fence.lineage = state_dict.get("lineage", 0)
 
     def receive_in_place(self) -> None:
         """Makes the `PeerTransport` receive a peer's state directly into this rank's tensors.
@@ -354,12 +364,18 @@ class Manager(ManagerBase):
 
     def peer_summary(self) -> Any:
         """Returns the summary that a training peer has last offered, or None."""
-        peers = self._directory.training_peers(summary=True) if self._directory else ()
-        return next((deserialize(peer.summary, "summary") for peer in peers if peer.summary), None)
+        if self._directory is None:
+            return None
+        for peer in self._directory.training_peers(summary=True):
+            if peer.summary:
+                return deserialize(peer.summary, "summary")
+        return None
 
     def peer_step(self) -> int | None:
         """Returns the sync step of the training that this replica is joining, or None. Call it in all ranks."""
-        peer = self._joiner.leading_peer() if self._joiner and self.joining else None
+        if self._joiner is None or not self.joining:
+            return None
+        peer = self._joiner.leading_peer()
         return peer.step if peer else None
 
     def before_prefetch(self) -> None:
@@ -371,6 +387,8 @@ class Manager(ManagerBase):
         if self._directory is None or quorum is None:
             return False
         return is_healing(quorum) and self._directory.transfer_is_moving(self._view.ranks_per_replica)
+
+    # --- DiLoCo and LocalSGD -----------------------------------------------------------------------------------------
 
     def train_in_intervals(self, interval: Interval) -> None:
         """Sets this Manager up for local steps between sync steps. Its DiLoCo or LocalSGD calls this."""
@@ -390,7 +408,8 @@ class Manager(ManagerBase):
     def local_step(self) -> Iterator[None]:
         """Encloses the optimizer hook of DiLoCo or LocalSGD, which ends a training step and may synchronize."""
         self.allow_state_dict_read()
-        if self.interval is not None and self.interval.sync.local_step == 0:
+        begins_interval = self.interval is not None and self.interval.sync.local_step == 0
+        if begins_interval:
             self._pause_for_move()
         if self._provider is not None:
             self._provider.count_step()
@@ -403,17 +422,23 @@ class Manager(ManagerBase):
             self._directory.transport.has_local_state = False  # a later heal needs a newer copy
         self.offer_state()
 
+    # --- Moves, shutdown and errors ----------------------------------------------------------------------------------
+
     def _pause_for_move(self) -> None:
         """Pauses between a committed sync step and the next quorum, if this replica is to move.
 
         The vote itself would be too early: the script may still have a checkpoint or the final model to write. It is
         enough that rank 0 pauses, because a replica joins a quorum only with all its ranks.
         """
-        if pause.requested(pause.CHECKPOINT) and (saver := local_saver()):
-            saver.answer_if_written()
+        if pause.requested(pause.CHECKPOINT):
+            saver = local_saver()
+            if saver is not None:
+                saver.answer_if_written()
         move = pause.requested(pause.PEERS)
+        if not move:
+            return
         can_pause = self._directory is not None and self.committed and self._view.rank == 0
-        if move and can_pause:
+        if can_pause:
             with self._timer.waiting():
                 pause.hold(move, self.current_step() - 1)
 
@@ -428,19 +453,30 @@ class Manager(ManagerBase):
 
     def report_error(self, e: Exception) -> None:
         """Records the error `e`, so that the current sync step does not commit, and aborts the process group."""
-        first = self.errored() is None
+        is_first = self.errored() is None
         super().report_error(e)  # stores the traceback as text
         # gloo closes its sockets when the last Work is freed, and the traceback's frames reference one.
         e.__traceback__ = None
-        if first:
+        if is_first:
             self._on_first_error(e)
             self._abort_group()
 
     def reject(self, reason: str) -> None:
         """Votes against this sync step. The process group stays open, because peers may still be receiving."""
         if self.errored() is None:
-            super().report_error(error := StepRejected(reason))
+            error = StepRejected(reason)
+            super().report_error(error)
             self._on_first_error(error, is_refusal=True)
+
+    def _fail_step(self, message: str) -> None:
+        """Logs `message`, makes this rank vote against the commit, and aborts the process group."""
+        self._view.logger.warn(message)
+        self.report_error(StepRejected(message))
+
+    def _fail_step_fatally(self, error: RuntimeError) -> None:
+        """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
+        self.on_sync_event(SyncEvent.STATE_LOST, error)
+        self.report_error(error)
 
     def _on_first_error(self, error: Exception, is_refusal: bool = False) -> None:
         report_vote_error(error)
@@ -448,7 +484,9 @@ class Manager(ManagerBase):
             self._failed_syncs.on_error(error, is_refusal)
 
     def _abort_group(self) -> None:
-        if (watched := survivors.watched(self)) is not None and watched.reductions is not None:
+        """Aborts the process group, so that its other members fail at once. Any thread may call it."""
+        watched = survivors.watched(self)
+        if watched is not None and watched.reductions is not None:
             watched.abort()  # also destroys the group in another thread, in case it hangs
         elif isinstance(threading.current_thread(), threading._DummyThread):
             # This is one of the group's own threads, which its destructor joins. Keep the group alive until the next
@@ -459,17 +497,7 @@ class Manager(ManagerBase):
         except Exception as failure:
             self._view.logger.warn(f"cannot abort the process group: {failure}")
 
-    @property
-    def members(self) -> frozenset[str]:
-        """The replica IDs in the last quorum."""
-        quorum = self.last_quorum
-        return frozenset(quorum.replica_ids if quorum is not None else ())
-
-    @property
-    def _donor(self) -> str | None:
-        """The ID of the peer from which the last quorum healed this rank, if any."""
-        rank = getattr(self.last_quorum, "recover_src_replica_rank", None)
-        return None if rank is None else str(self.last_quorum.replica_ids[rank])
+    # --- The quorum --------------------------------------------------------------------------------------------------
 
     def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
         """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
@@ -483,17 +511,15 @@ class Manager(ManagerBase):
                 self._join(allow_heal)
 
             # A joining replica waits for a whole interval of its peers, which may exceed torchft's timeout.
-            patience = QUORUM_INTERVALS * self._prepare_for_joiners()
-            has_timeout = len(args) >= 2 or "timeout" in kwargs
-            if patience and not has_timeout and patience > self._view.timeouts["quorum_timeout"]:
-                kwargs["timeout"] = timedelta(seconds=patience)
+            needed_seconds = QUORUM_INTERVALS * self._prepare_for_joiners()
+            has_own_timeout = len(args) >= 2 or "timeout" in kwargs
+            may_extend_timeout = needed_seconds > 0 and not has_own_timeout
+            if may_extend_timeout and needed_seconds > self._view.timeouts["quorum_timeout"]:
+                kwargs["timeout"] = timedelta(seconds=needed_seconds)
             super().start_quorum(allow_heal, *args, **kwargs)
 
-        # Fail before the first all-reduce, so that no member of this quorum can commit.
-        if not self._view.use_async_quorum and (absent := self._missing_members()):
-            if self.errored() is None:  # after a failed heal, a member may still be ahead
-                self.on_sync_event(SyncEvent.TRY_REFUSED)
-            self._fail_step(f"{', '.join(absent)} may have committed, and is not in this quorum")
+        if not self._view.use_async_quorum:
+            self._fail_step_if_member_missing()
 
     def _begin_sync_step(self) -> None:
         """Forgets the last sync step, and checks an interval's work before a peer can heal from it.
@@ -511,8 +537,11 @@ class Manager(ManagerBase):
             self._guard.check()
 
     def _needs_warm_up(self) -> bool:
+        """Returns whether this replica joins its peers, and has to compile in a training step before it does."""
+        if self._joiner is None:
+            return False
         has_run_a_pass = self.computes_before_quorum or self.sync_step_state.phase is not SyncPhase.STARTED
-        return not has_run_a_pass and self._joiner is not None and self._joiner.needs_warm_up()
+        return not has_run_a_pass and self._joiner.needs_warm_up()
 
     def _start_warm_up(self) -> None:
         """Shows torchft a quorum that has failed, so that the all-reduces of this training step do nothing."""
@@ -524,14 +553,10 @@ class Manager(ManagerBase):
 
     def _join(self, may_heal: bool) -> None:
         """Starts to fetch the peers' state, and then contacts the Lighthouse."""
-        if self._joiner and may_heal and self.interval is None:
+        prefetches_now = may_heal and self.interval is None  # with an interval, `local_step` does that
+        if self._joiner and prefetches_now:
             self._joiner.before_first_quorum()
         self._server.start(self, NO_TIMEOUT)
-
-    def _fail_step(self, message: str) -> None:
-        """Logs `message`, makes this rank vote against the commit, and aborts the process group."""
-        self._view.logger.warn(message)
-        self.report_error(StepRejected(message))
 
     def _prepare_for_joiners(self) -> float:
         """Offers joining peers this rank's state if the passes follow the quorum.
@@ -540,12 +565,27 @@ class Manager(ManagerBase):
         """
         if self._provider is None or self._directory is None:
             return 0.0
-        own = self._provider.interval_seconds
-        peers = self._joiner.peer_interval if self._joiner else 0.0
+        own_seconds = self._provider.interval_seconds
+        peer_seconds = self._joiner.peer_interval if self._joiner else 0.0
         if not self.computes_before_quorum:  # the state stays the same during the coming passes
             self._provider.offer()
-            self._directory.transport.overlap = peers or own
-        return max(own, peers)
+            self._directory.transport.overlap = peer_seconds if peer_seconds else own_seconds
+        return max(own_seconds, peer_seconds)
+
+    def _fail_step_if_member_missing(self) -> None:
+        """Fails the sync step if a required member is alive, but not in this quorum.
+
+        That happens before the first all-reduce, so that no member of this quorum can commit.
+        """
+        missing = self._missing_members()
+        if not missing:
+            return
+        if self.errored() is None:  # after a failed heal, a member may still be ahead
+            self.on_sync_event(SyncEvent.TRY_REFUSED)
+        self._fail_step(f"{', '.join(missing)} may have committed, and is not in this quorum")
+
+    def _missing_members(self) -> list[str]:
+        return outsiders.find_required(self.required_members, self.members, is_fenced=self._fence is not None)
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context whose duration straggler detection does not count as this rank's work."""
@@ -560,21 +600,27 @@ class Manager(ManagerBase):
         with self._timer.waiting():
             super().wait_quorum()
 
+    # --- The all-reduces ---------------------------------------------------------------------------------------------
+
     def allreduce(self, *args: Any, **kwargs: Any) -> Any:
         """Starts an all-reduce across replicas and returns its Work. Takes the arguments of
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
         self._fail_step_if_state_invalid()
         self._heal_barrier.before_collective()
+
+        tensor = args[0] if args else kwargs["tensor"]
         is_average = len(args) == 1 and "reduce_op" not in kwargs
         if self.interval is not None and is_average:
-            self._weigh_in_place(args[0].detach())
+            self._weigh_in_place(tensor.detach())
         if self.checks_gradients and self.errored() is None:
             self._gradients.add(self.current_step(), *args, **kwargs)
-        self._unchecked_device = (args[0] if args else kwargs["tensor"]).device
+        self._unchecked_device = tensor.device
         work = super().allreduce(*args, **kwargs)
+
         is_quantized = args[1] if len(args) > 1 else kwargs.get("should_quantize")
-        if isinstance(self._view.process_group, torchft.ProcessGroupNCCL) and not is_quantized:
+        uses_nccl = isinstance(self._view.process_group, torchft.ProcessGroupNCCL)
+        if uses_nccl and not is_quantized:
             torchft_patches.wrap_managed_work(work, OneStreamWork)
         return work
 
@@ -613,14 +659,19 @@ class Manager(ManagerBase):
         contributors = count.item()
         has_failed = self.errored() or self._view.process_group.errored()
         if not contributors and not has_failed:  # the weights then stay as they are
-            if self._guard is not None:
-                self._guard.require_finite_weights()
-            if self.sync_step_state.has_outdated_weights:
-                self._fail_step_fatally(
-                    TornStateError("this rank has only an old copy of the weights, and its donors are lost")
-                )
+            self._require_usable_weights()
         are_weights = self.interval is not None and self.interval.averages_weights
         self.on_sync_event(SyncEvent.CONTRIBUTORS_COUNTED, contributors, self.num_participants(), are_weights)
+
+    def _require_usable_weights(self) -> None:
+        """Makes this rank restart unless it can continue from its own weights."""
+        if self._guard is not None:
+            self._guard.require_finite_weights()
+        if self.sync_step_state.has_outdated_weights:
+            error = TornStateError("this rank has only an old copy of the weights, and its donors are lost")
+            self._fail_step_fatally(error)
+
+    # --- The vote ----------------------------------------------------------------------------------------------------
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.
@@ -662,13 +713,14 @@ class Manager(ManagerBase):
         if not committed:
             self._diagnose_failed_vote()
         is_typical_step = committed and self.heals == heals_before
-        self._report_utilization(is_typical_step)
+        work_time.report(self._timer, is_typical_step)
         return committed
 
     def _reject_nonfinite_gradients(self) -> None:
         """Votes against the commit if a replica's gradient is not finite. This may run an all-reduce."""
-        is_checked = self.checks_gradients and self.errored() is None
-        if is_checked and not self._gradients.accepts(self.is_participating(), self._sum):
+        if not self.checks_gradients or self.errored() is not None:
+            return
+        if not self._gradients.accepts(self.is_participating(), self._sum):
             self.reject("a replica has a non-finite gradient")
 
     def _diagnose_failed_vote(self) -> None:
@@ -680,11 +732,12 @@ class Manager(ManagerBase):
             return
         with self._timer.waiting():
             if self._fence and self.last_quorum.heal:
-                own = fencing.version(self.current_step(), self.lineage)
-                self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
+                own_version = fencing.version(self.current_step(), self.lineage)
+                self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own_version)
                 if self._fence.is_partly_healed:
                     self.on_sync_event(SyncEvent.FELL_BEHIND)
-            if self._failed_syncs.consult(self.last_quorum, self.current_step()):
+            link_has_failed = self._failed_syncs.consult(self.last_quorum, self.current_step())
+            if link_has_failed:
                 self.on_sync_event(SyncEvent.LINK_BLAMED)
         if self.link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()
@@ -705,34 +758,36 @@ class Manager(ManagerBase):
 
     @contextlib.contextmanager
     def _waiving_minimum_for_save(self) -> Iterator[None]:
-        """Lets the enclosed vote commit with too few replicas, if a requested checkpoint needs that.
-
-        A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
-        saves only after a commit may commit in it. A program with `on_save` first gets the chance to save without a
-        commit. A quorum below a higher minimum of the script forms at any time, so a periodic request waives none.
-        """
+        """Lets the enclosed vote commit with too few replicas, if a requested checkpoint needs that."""
         minimum = self._view.min_replica_size
-        saver = local_saver()
-        waived_below = RankInfo.from_environ().min_replicas
-        if saver and saver.requested:
-            waived_below = max(waived_below, minimum)
-        if saver and saver.waiting and len(self.members) < waived_below:
-            self._votes_before_save += 1
-            needs_commit_to_save = saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1
-            if needs_commit_to_save:
-                self._view.min_replica_size = 1
+        if self._save_needs_waiver(minimum):
+            self._view.min_replica_size = 1
         try:
             yield
         finally:
             self._view.min_replica_size = minimum
 
-    def _report_utilization(self, typical: bool) -> None:
-        """Reports this rank's compute time since the last vote. torchft has already synchronized the accelerator."""
-        if utilization.meter is not None:
-            # An accelerator without timing events.
-            with contextlib.suppress(RuntimeError, AttributeError, TypeError):
-                work = self._timer.next()
-                utilization.meter.on_vote(work if typical else None)
+    def _save_needs_waiver(self, script_minimum: int) -> bool:
+        """Returns whether a checkpoint waits for the commit of a quorum that is too small. Call it once per vote.
+
+        A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
+        saves only after a commit may commit in it. A program with `on_save` first gets the chance to save without a
+        commit. A quorum below a higher minimum of the script forms at any time, so a periodic request waives none.
+        """
+        saver = local_saver()
+        if saver is None:
+            return False
+        waived_below = RankInfo.from_environ().min_replicas
+        if saver.requested:
+            waived_below = max(waived_below, script_minimum)
+        if not saver.waiting or len(self.members) >= waived_below:
+            return False
+        self._votes_before_save += 1
+        saves_only_after_commit = saver.callback is None
+        has_had_its_chance = self._votes_before_save > STEPS_AHEAD + 1
+        return saves_only_after_commit or has_had_its_chance
+
+    # --- Checks of this rank's state, before the all-reduces and the vote --------------------------------------------
 
     def _fail_step_if_state_invalid(self) -> None:
         """Waits for the quorum, and fails the sync step if this rank's state is torn or outdated.
@@ -741,24 +796,23 @@ class Manager(ManagerBase):
         """
         if self._view.quorum_future is not None:
             self.wait_quorum()
-        transport = self._view.transport
-        # A torn state may wait for another heal, unless the step would commit or the peers take it for their donor.
-        is_torn = getattr(transport, "torn", False)
-        would_use_torn_state = is_torn and (transport.asked_while_torn or self.errored() is None)
-        if would_use_torn_state:
-            self._fail_step_fatally(
-                TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
-            )
+        if self._would_use_torn_state():
+            message = "a transfer has partly overwritten this rank's state, and no peer can heal it"
+            self._fail_step_fatally(TornStateError(message))
         try:
             fabric.require_closed()
             self._check_step()
         except RuntimeError as error:
             self._fail_step_fatally(error)
 
-    def _fail_step_fatally(self, error: RuntimeError) -> None:
-        """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
-        self.on_sync_event(SyncEvent.STATE_LOST, error)
-        self.report_error(error)
+    def _would_use_torn_state(self) -> bool:
+        """Returns whether this rank's state is partly overwritten, and cannot wait for another heal."""
+        transport = self._view.transport
+        if not getattr(transport, "torn", False):
+            return False
+        is_taken_for_donor = transport.asked_while_torn
+        step_would_commit = self.errored() is None
+        return bool(is_taken_for_donor or step_would_commit)
 
     def _check_step(self) -> None:
         """Raises if this rank missed its replica's heal, and blocks a commit that would restart training from step 0.
@@ -775,48 +829,19 @@ class Manager(ManagerBase):
         step = self.current_step()
         if step != quorum.max_step:
             raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum.max_step}")
-        if self._fence and quorum.lineage and self.lineage != quorum.lineage:
+        if self._fence is None:  # with a fence, the controller knows who has a state
+            self._fail_step_if_starting_over(quorum.max_step)
+        elif quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
-        would_start_over = not quorum.max_step and RankInfo.from_environ().is_restart
-        is_confirmed = self._fence is not None  # the controller then knows who has a state
-        if would_start_over and not is_confirmed and (others := self._live_outsiders()):
+
+    def _fail_step_if_starting_over(self, step: int) -> None:
+        """Fails sync step 0 of a restarted replica while another replica, which may have trained, is alive."""
+        would_start_over = step == 0 and RankInfo.from_environ().is_restart
+        if not would_start_over:
+            return
+        others = outsiders.find_all(self.members)
+        if others:
             self._fail_step(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
-
-    def _live_outsiders(self) -> list[str]:
-        """Returns the live replicas outside this quorum, which may hold the trained state.
-
-        A restarted Lighthouse is polled until it has heartbeats from this quorum. By then it has those of the other
-        replicas too.
-        """
-        deadline = time.monotonic() + DISCOVERY_TIMEOUT
-        while True:
-            status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.LighthouseStatus()
-            alive = {name for name, age in status.heartbeats.items() if age < lighthouse.MAX_HEARTBEAT_AGE}
-            if self.members <= alive or time.monotonic() > deadline:
-                return sorted(alive - self.members)
-            time.sleep(POLL_INTERVAL)
-
-    def _missing_members(self) -> list[str]:
-        """Returns the required members that are alive but not in this quorum.
-
-        If the Lighthouse does not respond, a member counts as alive unless the agent has reported it lost.
-        """
-        missing = sorted(self.required_members - self.members)
-        if self._fence is not None:
-            # A lost member may return just after the quorum has formed, and a refusal would waste a try. As after any
-            # later return, the confirmation and the lineage give the step one result (fencing.py).
-            missing = [name for name in missing if name not in survivors.lost]
-        now = time.monotonic()
-        status = lighthouse.fetch_status(lighthouse.configured_url()) if missing else lighthouse.LighthouseStatus()
-        if status is None:
-            return [name for name in missing if name not in survivors.lost]
-        # A restarted replica reuses its ID, so only a heartbeat after its reported loss shows that it is alive.
-        ages = {name: status.heartbeats.get(name, inf) for name in missing}
-        return [
-            name
-            for name in missing
-            if ages[name] < min(lighthouse.MAX_HEARTBEAT_AGE, now - survivors.lost.get(name, -inf))
-        ]
 
 
 class DistributedDataParallel(DistributedDataParallelBase):
@@ -835,7 +860,8 @@ class DistributedDataParallel(DistributedDataParallelBase):
     """
 
     def __init__(self, manager: torchft.Manager, module: torch.nn.Module, **kwargs: Any) -> None:
-        if ManagerView(manager).ranks_per_replica > 1 or any(isinstance(item, DTensor) for item in module.parameters()):
+        is_sharded = any(isinstance(parameter, DTensor) for parameter in module.parameters())
+        if ManagerView(manager).ranks_per_replica > 1 or is_sharded:
             raise UsageError(
                 "slurm_ft.train.ft.DistributedDataParallel needs replicas of one rank with the whole model; several "
                 "ranks would train different models. Wrap the model in torch's DistributedDataParallel or fully_shard, "

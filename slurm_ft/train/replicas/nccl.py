@@ -79,8 +79,12 @@ def install(module: Any, aborted: Callable[[], bool]) -> None:
 
 
 def _abort(original: Any, owner: Any, errored: bool = True) -> None:
-    """torchft also calls this, without `errored`, before it creates the next group."""
-    if (relay := _relays.get(owner)) is None:
+    """Aborts the group of `owner`, and tells the other members if it has `errored`.
+
+    torchft also calls this, without `errored`, before it creates the next group.
+    """
+    relay = _relays.get(owner)
+    if relay is None:
         original(owner, errored)
         return
     with relay.lock:
@@ -103,6 +107,7 @@ def _set_up(create: Callable[[], Any], aborted: Callable[[], bool], limit: Setup
     with nccl_errors.environment(GROUP_ENVIRONMENT):
         threading.Thread(target=_connect, args=arguments, name="slurm-ft nccl setup", daemon=True).start()
         while not futures.wait([result], POLL_INTERVAL).done:
+            # cancel() fails if the thread has just delivered its result, which is then used.
             if aborted() and result.cancel():
                 raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")
             if time.monotonic() > began + seconds and result.cancel():

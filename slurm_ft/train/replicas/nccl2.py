@@ -42,6 +42,8 @@ def adapted(create: Callable[[], Any]) -> GuardedGroup:
 
 
 class Nccl2Group(GuardedGroup):
+    """A GuardedGroup whose Works keep the group alive."""
+
     def _on_result(self, result: Any) -> None:
         if hasattr(result, "wait"):
             _keep_alive(self._group, owner=result)
@@ -53,4 +55,6 @@ class Nccl2Group(GuardedGroup):
 
 
 def _keep_alive(group: Any, owner: Any) -> None:
-    weakref.finalize(owner, lambda _: None, group).atexit = False
+    """Keeps `group` alive for as long as `owner` exists, as the argument of a finalizer that does nothing."""
+    finalizer = weakref.finalize(owner, lambda _: None, group)
+    finalizer.atexit = False

@@ -39,8 +39,11 @@ MAX_NONFINITE = 20
 """Consecutive non-finite gradients after which a replica raises an error."""
 MAX_NONFINITE_INTERVALS = 5
 
+OptimizerState = dict[torch.Tensor, Any]
+
 
 def warn_nonfinite(step: int | None) -> None:
+    """Writes to this rank's log that its gradient has got a step rejected."""
     replica = RankInfo.from_environ().replica
     node = os.environ.get(env.HOST, socket.gethostname())
     message = f"step {step} is rejected: replica {replica} on {node} has a non-finite gradient"
@@ -96,16 +99,17 @@ class GradientGuard:
     def add(
         self, step: int, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = dist.ReduceOp.AVG
     ) -> None:
-        """Takes the arguments of an all-reduce before it starts. Scalars are taken for metrics, which may be NaN."""
-        summed = any(reduce_op == operation for operation in (dist.ReduceOp.AVG, dist.ReduceOp.SUM))
+        """Checks the tensor of an all-reduce before that starts. Takes the arguments of `Manager.allreduce`."""
         self._step = step
+        is_summed = any(reduce_op == operation for operation in (dist.ReduceOp.AVG, dist.ReduceOp.SUM))
         shard = local_shard(tensor)
-        is_gradient = shard.is_floating_point() and shard.ndim and shard.numel() and not shard.is_sparse
-        if summed and is_gradient:
-            finite = extremes(shard).isfinite().all()  # stays on the device, so the backward pass does not wait
-            self._finite.append(finite)
-            if self._step == self._failed_step:
-                shard.masked_fill_(~finite, 0)
+        if not is_summed or not _is_gradient(shard):
+            return
+        finite = extremes(shard).isfinite().all()  # stays on the device, so the backward pass does not wait
+        self._finite.append(finite)
+        is_retry = step == self._failed_step
+        if is_retry:
+            shard.masked_fill_(~finite, 0)
 
     def accepts(self, participating: bool, sum_across: Callable[[torch.Tensor], Any]) -> bool:
         """Returns whether the step may commit. This is a collective across replicas, if anything has been added."""
@@ -114,20 +118,30 @@ class GradientGuard:
         if not flags:
             return True
         device = flags[0].device
-        counts = participating and not self.loss_is_scaled
-        nonfinite = counts and not torch.stack([flag.to(device) for flag in flags]).all().item()
-        rejects = nonfinite and self._step != self._failed_step
+        is_finite = True
+        if participating and not self.loss_is_scaled:
+            is_finite = torch.stack([flag.to(device) for flag in flags]).all().item()
+        is_retry = self._step == self._failed_step
+        rejects = not is_finite and not is_retry
+
         rejections = torch.tensor([float(rejects)], device=device)
         sum_across(rejections)
         if rejects:
             self._failed_step = self._step
             warn_nonfinite(self._step)
             report_nonfinite(self._step)
-        if nonfinite:
-            self._streak.extend(self._step)
-        else:
+        if is_finite:
             self._streak.reset()
+        else:
+            self._streak.extend(self._step)
         return not rejections.item()
+
+
+def _is_gradient(tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor is to be checked. Scalars are taken for metrics, which may be NaN."""
+    if not tensor.is_floating_point() or tensor.is_sparse:
+        return False
+    return bool(tensor.ndim > 0 and tensor.numel() > 0)
 
 
 class IntervalGuard:
@@ -140,37 +154,55 @@ class IntervalGuard:
     def __init__(self, interval: Interval) -> None:
         self._interval = interval
         self._fragments = fragments(interval.sync.target)
-        self._model = torch.nn.ModuleList([part.module for part in self._fragments] or [interval.sync.model])
+        if self._fragments:
+            self._model = torch.nn.ModuleList([fragment.module for fragment in self._fragments])
+        else:  # LocalSGD
+            self._model = torch.nn.ModuleList([interval.sync.model])
         self._buffers = StepBuffers(self._model)
         self._streak = NonFiniteStreak("sync intervals", MAX_NONFINITE_INTERVALS)
 
     def check(self) -> None:
-        """Call it in all ranks. Raises FloatingPointError if the state cannot be repaired, or keeps breaking."""
+        """Checks this replica's state, and repairs it if it is not finite. Call it in all ranks.
+
+        Raises:
+            FloatingPointError: The state cannot be repaired, or keeps breaking.
+        """
         manager = self._interval.sync.manager
         states = [dict(optimizer.state) for optimizer in self._interval.optimizers]
-        finite = self._has_finite_weights() and all_finite(states) and all_finite(self._buffers.live(), allow_inf=True)
-        if not self._in_any_rank(not finite):
+        is_finite = self._has_finite_state(states)
+        if not self._in_any_rank(not is_finite):
             self._buffers.before = self._buffers.copy()
             if manager.contributes:
                 self._streak.reset()
             return
+
         step = progress.latest.get("step", manager.current_step())
         is_own_work = manager.contributes and not manager.catching_up  # and not a retry, or a peer's state
-        if is_own_work and not finite:
+        if is_own_work and not is_finite:
             warn_nonfinite(step)
             report_nonfinite(step)
         manager.contributes = False
-        self._interval.reset_weights()
-        damaged = [name for name, buffer in self._buffers.live().items() if not all_finite(buffer, allow_inf=True)]
-        self._buffers.assign({name: self._buffers.before[name] for name in damaged})
-        for state in states:
-            _reset(state)
-        if self._fragments:
-            self.require_finite_weights()
+        self._repair(states)
         if is_own_work:
             self._streak.extend(step)
 
+    def _has_finite_state(self, optimizer_states: list[OptimizerState]) -> bool:
+        if not self._has_finite_weights() or not all_finite(optimizer_states):
+            return False
+        return all_finite(self._buffers.live(), allow_inf=True)
+
+    def _repair(self, optimizer_states: list[OptimizerState]) -> None:
+        """Discards the interval's work: resets the weights, the damaged buffers and the inner optimizers."""
+        self._interval.reset_weights()
+        damaged = [name for name, buffer in self._buffers.live().items() if not all_finite(buffer, allow_inf=True)]
+        self._buffers.assign({name: self._buffers.before[name] for name in damaged})
+        for state in optimizer_states:
+            _reset(state)
+        if self._fragments:
+            self.require_finite_weights()
+
     def require_finite_weights(self) -> None:
+        """Raises FloatingPointError if a trained parameter has NaN or infinity."""
         if not self._has_finite_weights():
             raise FloatingPointError("the weights are not finite, and there is no finite copy to continue from")
 
@@ -179,18 +211,24 @@ class IntervalGuard:
 
     def _in_any_rank(self, condition: bool) -> bool:
         ranks = ManagerView(self._interval.sync.manager).ranks_per_replica
-        if ranks == 1 or not dist.is_initialized() or dist.get_world_size() != ranks:
+        has_group_of_replica = ranks > 1 and dist.is_initialized() and dist.get_world_size() == ranks
+        if not has_group_of_replica:
             return condition
         return collectives.replica().any(condition)
 
 
-def _reset(state: dict[torch.Tensor, Any]) -> None:
+def _reset(state: OptimizerState) -> None:
     """Zeroes an optimizer's moments and step counts. It works in place, because the keeper may own the memory."""
     for parameter, entry in state.items():
-        for key, value in entry.items() if isinstance(entry, dict) else ():
-            if not isinstance(value, torch.Tensor):
-                entry[key] = 0 if key == "step" else value
-                continue
+        if isinstance(entry, dict):
+            _reset_entry(parameter, entry)
+
+
+def _reset_entry(parameter: torch.Tensor, entry: dict[str, Any]) -> None:
+    for key, value in entry.items():
+        if isinstance(value, torch.Tensor):
             is_moment = value.is_floating_point() and value.shape == parameter.shape
             if key == "step" or is_moment or not all_finite(value):
                 local_shard(value).zero_()
+        elif key == "step":
+            entry[key] = 0

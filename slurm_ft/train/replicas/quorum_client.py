@@ -11,6 +11,7 @@ from slurm_ft.train.patches.torchft_internals import ClientProxy
 from slurm_ft.util.debug_log import debug
 
 ASSIGNMENT = ("heal", "recover_src_manager_address", "recover_src_replica_rank", "recover_dst_replica_ranks")
+"""The fields of a QuorumResult that say from whom a rank heals, and whom it heals."""
 
 
 class QuorumClient(ClientProxy):
@@ -32,6 +33,7 @@ class QuorumClient(ClientProxy):
         self._heals = itertools.count()
 
     def request_quorum(self, **request: Any) -> Any:
+        """Requests a quorum, keeps the result, and passes it to the listeners."""
         if self.needs_new_group:
             # The Lighthouse sees no change in membership, so peers would keep the process group that contains the dead
             # process. Reporting a failed commit forces a new quorum ID.

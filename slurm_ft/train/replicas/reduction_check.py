@@ -21,10 +21,16 @@ def check_reductions(group: Any, quorum: Any, device: torch.device) -> None:
 
     It uses torchft's process group `group` directly, because the Manager would zero the token of a healing replica.
     """
-    if error := group.errored():  # waits for the device
-        raise error
+    _raise_if_errored(group)  # waits for the device
     token = quorum.max_step + 1  # differs from the last step's token, which may still be in a buffer
     total = torch.tensor([token], dtype=torch.int64, device=device)
     group.allreduce([total], dist.AllreduceOptions()).wait()
     if total.item() != token * quorum.replica_world_size:
-        raise group.errored() or RuntimeError("aborted by a peer")
+        _raise_if_errored(group)
+        raise RuntimeError("aborted by a peer")
+
+
+def _raise_if_errored(group: Any) -> None:
+    error = group.errored()
+    if error is not None:
+        raise error

@@ -28,7 +28,10 @@ POLL_INTERVAL = timedelta(seconds=0.25)
 
 
 def has_future(work: Work) -> bool:
-    """gloo's sends and receives, which PGTransport uses, have none. They are left to their own timeouts."""
+    """Returns whether a Work has a future.
+
+    gloo's sends and receives, which PGTransport uses, have none. They are left to their own timeouts.
+    """
     try:
         work.get_future()
     except RuntimeError:
@@ -52,20 +55,28 @@ class Reductions:
             group = inner_group(group)
         self._owner = group
         self._current = _Group()
-        wrap_work(group, lambda work: AbortableWork(work, self._current) if has_future(work) else work)
+        wrap_work(group, self._make_abortable)
+
+    def _make_abortable(self, work: Work) -> Work:
+        return AbortableWork(work, self._current) if has_future(work) else work
 
     def begin(self) -> None:
         """Starts tracking the process group of a new quorum."""
         self._current = _Group()
 
     def abort(self) -> None:
-        """Releases the threads that wait for a collective, in the background. Call it after shutting down the
-        connections."""
+        """Releases the threads that wait for a collective, in the background.
+
+        Call it after shutting down the connections.
+        """
         threading.Thread(target=self._release, args=(self._current, inner_group(self._owner)), daemon=True).start()
 
     def _release(self, group: _Group, torch_group: Any) -> None:
-        """Holds `torch_group` until its hung operations end, so that its destructor cannot block the training
-        thread."""
+        """Marks `group` as aborted after the grace period.
+
+        It then holds `torch_group` until the hung operations end, so that the destructor cannot block the training
+        thread.
+        """
         time.sleep(GRACE_PERIOD)
         futures = [work.get_future() for work in list(group.works)]
         hanging = [future for future in futures if not future.done()]

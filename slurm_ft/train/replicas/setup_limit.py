@@ -28,10 +28,13 @@ class SetupLimit:
 
     @property
     def seconds(self) -> float:
-        return math.inf if self._longest is None else max(self._minimum, FACTOR * self._longest, 2 * self._expired)
+        if self._longest is None:
+            return math.inf
+        return max(self._minimum, FACTOR * self._longest, 2 * self._expired)
 
     def on_connected(self, seconds: float) -> None:
-        self._longest = max(self._longest or 0.0, seconds)
+        if self._longest is None or seconds > self._longest:
+            self._longest = seconds
         self._expired = 0.0
 
     def on_expired(self) -> None:
@@ -43,5 +46,8 @@ class SetupLimit:
 
 
 def limit_of(group: Any) -> SetupLimit:
-    """Each torchft process group has its own, because the test of a pair does not show what all replicas need."""
+    """Returns the limit of a torchft process group.
+
+    Each has its own, because the test of a pair does not show what all replicas need.
+    """
     return _limits.setdefault(group, SetupLimit())

@@ -24,18 +24,18 @@ class SideStream:
         self._stream = None if device.type == "cpu" else self._runtime.Stream(device, priority=HIGH_PRIORITY)
 
     def follow(self) -> None:
-        """Makes its later work wait for what the current stream has been given."""
+        """Makes this stream wait for the work that is queued in the current stream."""
         if self._stream is not None:
             self._stream.wait_stream(self._runtime.current_stream(self._device))
 
     def join(self) -> None:
-        """Makes the current stream wait for its work so far."""
+        """Makes the current stream wait for the work that is queued in this stream."""
         if self._stream is not None:
             self._runtime.current_stream(self._device).wait_stream(self._stream)
 
     @contextlib.contextmanager
     def active(self) -> Iterator[None]:
-        """Makes it the current stream, and turns off autograd."""
+        """Makes this the current stream, and turns off autograd."""
         selection = contextlib.nullcontext() if self._stream is None else self._runtime.stream(self._stream)
         with torch.no_grad(), selection:
             yield

@@ -16,7 +16,6 @@ Like hooks.py, this module needs only the standard library.
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 import weakref
@@ -43,15 +42,22 @@ TIMEOUT_VARIABLES = {
 POLL_INTERVAL = 0.05
 """Seconds between polls while a process group is being configured."""
 
-CONNECT_TIMEOUT = 2.0
-"""The timeout in seconds for one try to connect to a store. torch may take three times as long."""
-
 SLOW_QUORUM = 1.0
 """Seconds that a rank waits for a quorum before it notifies its agent."""
 
 SLOW_SETUP = 15.0
 """Seconds that a rank waits for its peers to connect before it notifies its agent. That is longer than a healthy setup,
 and than the test of a link."""
+
+lost: dict[str, float] = {}
+"""When the agent reported each replica ID as lost (time.monotonic()). An ID is removed when it rejoins a quorum."""
+
+_managers: weakref.WeakKeyDictionary[Any, WatchedManager] = weakref.WeakKeyDictionary()
+_is_member = False  # as far as the agent knows
+
+_configuring = threading.local()
+"""Its `watched` attribute is the WatchedManager whose process group this thread is configuring. `reported_at` is when
+the thread began that, or last told the agent that it waits."""
 
 
 class WatchedManager:
@@ -87,44 +93,64 @@ class WatchedManager:
     def configure(self, configure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls the process group's `configure`, and records the connections that it opens."""
         with self._lock:
-            self._preexisting = frozenset(open_connections())
+            preexisting = frozenset(open_connections())
+            self._preexisting = preexisting
             self._connections = frozenset()
             if self.reductions is not None:
                 self.reductions.begin()
+        began = time.monotonic()
         _configuring.watched = self
-        began = _configuring.reported_at = time.monotonic()
+        _configuring.reported_at = began
         try:
             result = configure(*args, **kwargs)
         finally:
             _configuring.watched = None
-            if _configuring.reported_at > began:
+            has_reported_wait = _configuring.reported_at > began
+            if has_reported_wait:
                 progress.send("wait_ended")
-            with self._lock:
-                if not self._is_abandoned:
-                    self._connections = frozenset(open_connections()) - self._preexisting
-                self._preexisting = None
-                if self.aborted:  # the group may have formed just before the abort, or have been left half connected
-                    self._abort_locked()
-        if len(self.members) > 1 and (injected := link.error()):
-            self.abort()
-            raise injected
+            self._end_configure(preexisting)
+        if len(self.members) > 1:
+            self._raise_injected_fault()
         return result
+
+    def _end_configure(self, preexisting: frozenset[str]) -> None:
+        with self._lock:
+            if not self._is_abandoned:
+                self._connections = frozenset(open_connections()) - preexisting
+            self._preexisting = None
+            if self.aborted:  # the group may have formed just before the abort, or have been left half connected
+                self._abort_locked()
+
+    def _raise_injected_fault(self) -> None:
+        """Fails the new process group if `slurm-ft inject` has broken this rank's link."""
+        error = link.error()
+        if error is not None:
+            self.abort()
+            raise error
 
     def abort_member(self, member: str, quorum_id: int | None = None) -> bool:
         """Aborts the process group if `member` is in the current quorum, and returns whether it did."""
         with self._lock:
-            if member not in self.members or quorum_id not in (None, self._quorum_id):
+            is_about_other_quorum = quorum_id is not None and quorum_id != self._quorum_id
+            if member not in self.members or is_about_other_quorum:
                 return False
             lost[member] = time.monotonic()
             self.members -= {member}
             self.aborted = True
-            quorum = self.members
+            members = self.members
             self._abort_locked()
-        while True:  # a running configure() may open more connections and block on them
+        self._interrupt_configure(members)
+        return True
+
+    def _interrupt_configure(self, members: frozenset[str]) -> None:
+        """Shuts down the connections that a running `configure` of gloo opens and may block on, until it returns."""
+        while True:
             with self._lock:
-                is_same_quorum = self.members is quorum
-                if self._preexisting is None or not is_same_quorum or not is_gloo(self._group):
-                    return True
+                if self._preexisting is None:  # no `configure` is running
+                    return
+                has_new_quorum = self.members is not members
+                if has_new_quorum or not is_gloo(self._group):
+                    return
                 shut_down(frozenset(open_connections()) - self._preexisting, self.store_port)
             threading.Event().wait(POLL_INTERVAL)
 
@@ -154,7 +180,7 @@ class WatchedManager:
             self._abort_locked()
 
     def _abort_locked(self) -> None:
-        if self._preexisting is not None:  # the group is still forming; see abort_member and configure
+        if self._preexisting is not None:  # the group is still forming; see _interrupt_configure and _end_configure
             return
         if is_gloo(self._group):
             shut_down(self._connections, self.store_port)
@@ -199,13 +225,6 @@ class _SurvivorClient(ClientProxy):
         return quorum
 
 
-_configuring = threading.local()
-"""Its `watched` attribute is the WatchedManager whose process group this thread is configuring."""
-
-_managers: weakref.WeakKeyDictionary[Any, WatchedManager] = weakref.WeakKeyDictionary()
-_is_member = False  # as far as the agent knows
-
-
 def configure_aborted() -> bool:
     """Returns whether the process group that this thread is configuring has lost a member, and reports a long wait.
 
@@ -213,10 +232,12 @@ def configure_aborted() -> bool:
     silent link would get all members restarted as hung.
     """
     watched = getattr(_configuring, "watched", None)
-    if watched is not None and time.monotonic() - _configuring.reported_at > SLOW_SETUP:
+    if watched is None:
+        return False
+    if time.monotonic() - _configuring.reported_at > SLOW_SETUP:
         _configuring.reported_at = time.monotonic()
         progress.send("waits")
-    return watched is not None and bool(watched.aborted)
+    return bool(watched.aborted)
 
 
 def watched(manager: Any) -> WatchedManager | None:
@@ -224,8 +245,14 @@ def watched(manager: Any) -> WatchedManager | None:
     return _managers.get(manager)
 
 
-lost: dict[str, float] = {}
-"""When the agent reported each replica ID as lost (time.monotonic()). An ID is removed when it rejoins a quorum."""
+def _all_watched() -> list[WatchedManager]:
+    """Returns the trackers of all Managers, as a copy, because another thread may add one."""
+    return list(_managers.values())
+
+
+def not_lost(members: Iterable[str]) -> list[str]:
+    """Returns the members that the agent has not reported as lost."""
+    return [name for name in members if name not in lost]
 
 
 def abort_member(member: str, quorum_id: int | None = None) -> int:
@@ -235,20 +262,30 @@ def abort_member(member: str, quorum_id: int | None = None) -> int:
     """
     if quorum_id is None:
         lost[member] = time.monotonic()
-    return sum(watched.abort_member(member, quorum_id) for watched in list(_managers.values()))
+    aborted = 0
+    for tracker in _all_watched():
+        if tracker.abort_member(member, quorum_id):
+            aborted += 1
+    return aborted
 
 
 def abort_all() -> int:
     """Aborts the process groups of all Managers, for fault injection. Returns their number."""
-    watched = list(_managers.values())
-    for item in watched:
-        item.abort()
-    return len(watched)
+    trackers = _all_watched()
+    for tracker in trackers:
+        tracker.abort()
+    return len(trackers)
 
 
 def waiting_since() -> float | None:
     """Returns when this rank made its pending quorum request (time.monotonic()), or None if there is none."""
-    return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
+    return min(_pending_requests(), default=None)
+
+
+def _pending_requests() -> set[float]:
+    """Returns the times of all pending quorum requests."""
+    times = (tracker.requested_at for tracker in _all_watched())
+    return {requested_at for requested_at in times if requested_at is not None}
 
 
 def _report_changes(report: Send) -> None:
@@ -261,18 +298,19 @@ def _report_changes(report: Send) -> None:
     while True:
         time.sleep(SLOW_QUORUM / 2)
         _report_departure(report)
-        waiting = {watched.requested_at for watched in list(_managers.values()) if watched.requested_at is not None}
-        if any(time.monotonic() - requested_at > SLOW_QUORUM for requested_at in waiting - reported):
+        pending = _pending_requests()
+        is_newly_slow = any(time.monotonic() - requested_at > SLOW_QUORUM for requested_at in pending - reported)
+        if is_newly_slow:
             report("waits")
-            reported = waiting
-        still_waits = bool(waiting & reported)
+            reported = pending
+        still_waits = bool(pending & reported)
         if still_waits and env.MAJORITY in os.environ:
             report("asks")
 
 
 def _report_departure(report: Send) -> None:
     global _is_member
-    if _is_member and all(watched.is_shut_down for watched in list(_managers.values())):
+    if _is_member and all(tracker.is_shut_down for tracker in _all_watched()):
         _is_member = False
         report("member_left")
 
@@ -290,51 +328,6 @@ def install(module: Any, timeouts: Mapping[str, float], report: Send) -> None:
 
     torchft_patches.hook_manager_init(module, arguments, lambda manager: _watch(manager, report))
     threading.Thread(target=_report_changes, args=(report,), name="slurm-ft quorums", daemon=True).start()
-
-
-def install_store(module: Any) -> None:
-    """Makes torchft connect to a quorum's store in short tries. `module` is torchft.process_group.
-
-    The replica that serves the store may be the lost one. torch's client retries a dead store beyond its timeout and
-    cannot be interrupted. So a client is created only when the port accepts connections and the group is not aborted.
-    """
-
-    def create_store_client(original: Any, store_addr: str, timeout: timedelta) -> Any:
-        deadline = time.monotonic() + timeout.total_seconds()
-        while True:
-            _wait_for_listener(store_addr, deadline)
-            remaining = max(deadline - time.monotonic(), POLL_INTERVAL)
-            try:
-                store = original(store_addr, timeout=timedelta(seconds=min(CONNECT_TIMEOUT, remaining)))
-            except RuntimeError:  # the base class of torch's network errors
-                if time.monotonic() >= deadline:
-                    raise
-            else:
-                store.set_timeout(timeout)
-                return store
-
-    torchft_patches.wrap_store_client(module, create_store_client)
-
-
-def _wait_for_listener(address: str, deadline: float) -> None:
-    """Waits until `host:port/prefix` accepts connections.
-
-    Raises:
-        ConnectionAbortedError: The process group that needs the store was aborted.
-        OSError: No connection succeeded before `deadline` (time.monotonic()).
-    """
-    host, _, port = address.partition("/")[0].rpartition(":")
-    while True:
-        if configure_aborted():
-            raise ConnectionAbortedError("a member of this quorum was lost")
-        try:
-            socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT).close()
-        except OSError:
-            if time.monotonic() >= deadline:
-                raise
-            threading.Event().wait(POLL_INTERVAL)
-        else:
-            return
 
 
 def _watch(manager: Any, report: Send) -> None:

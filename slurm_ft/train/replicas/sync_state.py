@@ -98,13 +98,13 @@ def _warm_up_ended(state: SyncState, committed: bool) -> SyncState:
 
 def _quorum_requested(state: SyncState, may_heal: bool) -> SyncState:
     """Begins a sync step. Without heals, members may be at different steps, so there is nothing to check."""
-    return replace(
-        state, phase=SyncPhase.REQUESTED if may_heal else SyncPhase.REDUCING, weight=None, has_refused_try=False
-    )
+    phase = SyncPhase.REQUESTED if may_heal else SyncPhase.REDUCING
+    return replace(state, phase=phase, weight=None, has_refused_try=False)
 
 
 def _healed(state: SyncState, replaces_work: bool, has_outdated_weights: bool) -> SyncState:
-    """Takes a peer's state. If that has replaced an interval's work, the donor contributes its own work itself."""
+    """Records a heal. If it has replaced an interval's work, this replica stays out of the average, because the donor
+    contributes that work itself."""
     return replace(
         state,
         heals=state.heals + 1,
@@ -119,7 +119,7 @@ def _state_checked(state: SyncState) -> SyncState:
 
 
 def _contributors_counted(state: SyncState, contributors: float, participants: int, are_weights: bool) -> SyncState:
-    """Makes up for torchft's division by all participants.
+    """Sets this replica's weight in the average, which makes up for torchft's division by all participants.
 
     Without a contributor, LocalSGD averages the weights as they are. DiLoCo's pseudo-gradients count as zero, although
     a healed replica may have trained during `fragment_sync_delay`.
@@ -130,13 +130,18 @@ def _contributors_counted(state: SyncState, contributors: float, participants: i
 
 
 def _state_lost(state: SyncState, error: RuntimeError) -> SyncState:
-    return replace(state, fatal_error=state.fatal_error or error)
+    """Records the first error that forces a restart."""
+    if state.fatal_error is not None:
+        return state
+    return replace(state, fatal_error=error)
 
 
 def _voted(state: SyncState, committed: bool) -> SyncState:
     """Ends a sync step. After a commit this rank has the quorum's state, whether or not it was healed."""
     voted = replace(state, phase=SyncPhase.TRAINING, syncs=state.syncs + 1, committed=committed, link_failed=False)
-    return replace(voted, contributes=True, catching_up=False, has_outdated_weights=False) if committed else voted
+    if not committed:
+        return voted
+    return replace(voted, contributes=True, catching_up=False, has_outdated_weights=False)
 
 
 def _link_blamed(state: SyncState) -> SyncState:
@@ -171,7 +176,9 @@ def _interval_dropped(state: SyncState) -> SyncState:
 
 def _local_step_ended(state: SyncState) -> SyncState:
     """Stops requiring the members of failed quorums, once a sync step has committed."""
-    return replace(state, required_members=frozenset()) if state.committed else state
+    if not state.committed:
+        return state
+    return replace(state, required_members=frozenset())
 
 
 # --- The table -------------------------------------------------------------------------------------------------------

@@ -60,33 +60,44 @@ class StallLimit:
         self._waits: deque[float] = deque(maxlen=32)  # the longest stall before each recent commit
         self._longest = 0.0  # the longest stall since the last vote
         self._expired = 0.0  # the stall that last exceeded the limit, until the next commit
-        self._known: set[str] = set()
-        self._new: set[str] = set()
+        self._known: set[str] = set()  # the replicas with which this rank has committed
+        self._new: set[str] = set()  # the other members of the current quorum
 
     def on_members(self, members: Iterable[str]) -> None:
-        """Takes the replica IDs of the current quorum. Their random suffix is ignored, because a replica that has
-        restarted compiles before it joins."""
-        self._new = {member.rpartition(":")[0] or member for member in members} - self._known
+        """Records the replica IDs of the current quorum.
+
+        Their random suffix is ignored, because a replica that has restarted compiles before it joins.
+        """
+        self._new = {_without_suffix(member) for member in members} - self._known
 
     @property
     def _may_compile(self) -> bool:
-        return bool(self._new or not self._waits)
+        """Whether a member may be compiling, because this rank has not committed with it yet."""
+        return bool(self._new) or not self._waits
 
     def seconds(self, step_seconds: float) -> float:
-        usual = FACTOR * max(step_seconds, *self._waits) if self._waits else 0.0
-        return max(FIRST_STEP_FACTOR * self._base if self._may_compile else self._base, usual, 2 * self._expired)
+        """Returns the current limit, for a training step that usually takes `step_seconds`."""
+        limit = self._base
+        if self._may_compile:
+            limit *= FIRST_STEP_FACTOR
+        if self._waits:
+            limit = max(limit, FACTOR * max(step_seconds, *self._waits))
+        return max(limit, 2 * self._expired)
 
     def is_exceeded(self, stalled: float, step_seconds: float) -> bool:
+        """Records a stall of `stalled` seconds. Returns whether it exceeds the limit, which then doubles."""
         self._longest = max(self._longest, stalled)
-        if exceeded := stalled > self.seconds(step_seconds):
-            self._expired = stalled
-        return exceeded
+        if stalled <= self.seconds(step_seconds):
+            return False
+        self._expired = stalled
+        return True
 
     def on_link_failure(self) -> None:
         """Takes back the doubling: no member was slow."""
         self._expired = 0.0
 
     def on_vote(self, committed: bool) -> None:
+        """Ends a sync step. A committed one shows how long a healthy step may stall."""
         if committed:
             self._waits.append(0.0 if self._may_compile else self._longest)
             self._known = self._known | self._new
@@ -95,8 +106,13 @@ class StallLimit:
         self._longest = 0.0
 
 
+def _without_suffix(replica_id: str) -> str:
+    name, _, _ = replica_id.rpartition(":")
+    return name if name else replica_id
+
+
 def _has_run(event: Any, work: Any) -> bool:
-    """`work` keeps the collective's tensors allocated until then."""
+    """Returns whether the GPU has reached `event`. Until then, `work` keeps the collective's tensors allocated."""
     return bool(event.query())
 
 
@@ -107,7 +123,8 @@ class Watchdog:
         view = ManagerView(manager)
         self._owner = weakref.ref(manager)
         self._watched = watched
-        self._timeout_seconds = default_timeouts().get("collective") or view.timeouts["process_group"]
+        configured = default_timeouts().get("collective")
+        self._timeout_seconds = configured if configured else view.timeouts["process_group"]
         self.limit = StallLimit(self._timeout_seconds)
         self._gloo = survivors.is_gloo(view.process_group)
         self._lock = threading.Lock()  # guards removals from `_pending`; the launching thread only appends
@@ -133,18 +150,22 @@ class Watchdog:
             self._launching = False
 
     def _track(self, work: Any) -> None:
-        if work is None or (self._gloo and not has_future(work)):
+        """Adds a launched collective to `_pending`."""
+        if work is None:
             return
-        if self._gloo:  # a reference to its Work would keep the connections of an aborted group open
-            self._pending.append(work.get_future().done)
+        if self._gloo:
+            if has_future(work):  # a reference to the Work itself would keep the connections of an aborted group open
+                self._pending.append(work.get_future().done)
             return
         # After a network error, NCCL's Work counts as completed although its kernel still blocks the stream.
-        self._side_stream = self._side_stream or torch.cuda.Stream(priority=HIGH_PRIORITY)
+        if self._side_stream is None:
+            self._side_stream = torch.cuda.Stream(priority=HIGH_PRIORITY)
         with torch.cuda.stream(self._side_stream):
             work.wait()
         self._pending.append(functools.partial(_has_run, self._side_stream.record_event(), work))
 
     def _is_busy(self) -> bool:
+        """Drops the completed collectives, which count as progress. Returns whether any wait remains."""
         with self._lock:
             while self._pending and self._pending[0]():
                 self._pending.popleft()
@@ -169,30 +190,37 @@ class Watchdog:
 
     def _check(self) -> bool:
         """Fails the sync step if its collectives have stalled. Returns whether the Manager still exists."""
-        if (manager := self._owner()) is None:
+        manager = self._owner()
+        if manager is None:
             return False
         is_waiting = manager.errored() is None and self._is_busy()
         if is_waiting and time.monotonic() - self._moved_at > POLL_INTERVAL:
-            if self._data_flows() or self._state_flows(manager):
-                self._moved_at = time.monotonic()
-            stalled = time.monotonic() - self._moved_at
-            self.limit.on_members(self._watched.members)
-            if self.limit.is_exceeded(stalled, manager.step_seconds):
-                message = vote_errors.STALLED.format(stalled)
-                ManagerView(manager).logger.warn(message)
-                manager.report_error(TimeoutError(message))
+            self._check_stall(manager)
         return True
 
+    def _check_stall(self, manager: StallingManager) -> None:
+        if self._data_flows() or self._state_flows(manager):
+            self._moved_at = time.monotonic()
+        stalled = time.monotonic() - self._moved_at
+        self.limit.on_members(self._watched.members)
+        if self.limit.is_exceeded(stalled, manager.step_seconds):
+            message = vote_errors.STALLED.format(stalled)
+            ManagerView(manager).logger.warn(message)
+            manager.report_error(TimeoutError(message))
+
     def _data_flows(self) -> bool:
+        """Returns whether the group's TCP connections have carried data since the last call."""
         before = self._traffic
         self._traffic = self._watched.traffic()
         return self._traffic - before > MIN_BYTES
 
     def _state_flows(self, manager: StallingManager) -> bool:
-        if time.monotonic() - max(self._moved_at, self._asked_at) < self._timeout_seconds / 3:
+        """Returns whether the quorum waits for a heal that makes progress. Asks the peers three times per timeout."""
+        quiet_seconds = time.monotonic() - max(self._moved_at, self._asked_at)
+        if quiet_seconds < self._timeout_seconds / 3:
             return False
         self._asked_at = time.monotonic()
-        moving = manager.transfer_is_moving()
-        if moving:
+        is_moving = manager.transfer_is_moving()
+        if is_moving:
             progress.send("waits")  # or the hang detector would blame this replica
-        return moving
+        return is_moving

@@ -8,7 +8,7 @@ from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.replicas import gloo, launch_order, nccl, survivors
+from slurm_ft.train.replicas import gloo, launch_order, nccl, quorum_store, survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors.final_weights import FinalWeights
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -19,7 +19,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     progress.observe_torchft(channel)
     FinalWeights(channel).watch()
     progress.COMMANDS["abort"] = _on_abort
-    after_import("torchft.process_group", survivors.install_store)
+    after_import("torchft.process_group", quorum_store.install)
     after_import("torchft.process_group", torchft_patches.raise_after_abort)
     after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
     after_import("torchft.process_group", lambda module: gloo.install(module, survivors.configure_aborted))
@@ -33,6 +33,6 @@ def _on_abort(command: Mapping[str, Any]) -> None:
 
 @functools.cache
 def watch_own_manager() -> None:
-    """Precedes a Manager that the script takes from slurm_ft.train, in a rank without hooks."""
+    """Calls `watch_torchft` once in a rank without hooks, before its script creates one of slurm-ft's Managers."""
     if channel := progress.channel():
         watch_torchft(channel)

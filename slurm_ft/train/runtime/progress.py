@@ -38,6 +38,9 @@ STACKS_SIGNAL = signal.SIGRTMIN + 5
 PACKET_BYTES = 60_000
 """A text of MAX_FIELD_LENGTH fits in a packet however JSON escapes it."""
 MAX_QUEUED_PACKETS = 10_000
+MAX_ERROR_LENGTH = 500
+NCCL_CAUSE = r"^nccl\w+:|(?<=^Last error:\n).+"
+"""Matches the name of an NCCL error, and the line after "Last error:"."""
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
 TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
@@ -52,6 +55,10 @@ def _to_scalar(value: Any) -> Any:
         return truncate(str(value), MAX_FIELD_LENGTH)
 
 
+def _shows_training(kind: str, fields: Mapping[str, Any]) -> bool:
+    return kind in TRAINING_PACKETS or fields.get("step") is not None
+
+
 def _as_send(function: Callable[..., None]) -> Send:
     """Gives a function the signatures of `Send`, for mypy alone."""
     return cast("Send", function)
@@ -64,7 +71,7 @@ class Channel:
         self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
-        self._on_training: list[Callable[[], None]] = []
+        self._on_training: list[Callable[[], None]] = []  # at most one; a list, because `pop` is atomic
         with contextlib.suppress(OSError):
             faulthandler.register(STACKS_SIGNAL, 2, all_threads=True)  # the agent sends it to each connected rank
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
@@ -87,19 +94,21 @@ class Channel:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
-        shows_training = kind in TRAINING_PACKETS or fields.get("step") is not None
-        if self._on_training and shows_training:
+        if self._on_training and _shows_training(kind, fields):
             with contextlib.suppress(IndexError):  # another thread was faster
                 self._on_training.pop()()
         texts = {name: truncate(value, MAX_FIELD_LENGTH) for name, value in fields.items() if isinstance(value, str)}
         packet = json.dumps({"type": kind, "m": time.monotonic(), **fields, **texts}, default=_to_scalar).encode()
+        if len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
+            return
         with self._lock:
-            if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
+            if self._socket is None:
                 return
             self._queue.append(packet)
             self._send_queued()
 
     def _send_queued(self) -> None:
+        """Sends packets until the socket is full. The caller holds the lock."""
         try:
             while self._queue and self._socket is not None:
                 self._socket.send(self._queue[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
@@ -112,22 +121,29 @@ class Channel:
     def flush(self, timeout: float = 10.0) -> None:
         """Waits until the queued packets are sent. For packets that may be the last ones of this process."""
         deadline = time.monotonic() + timeout
-        while self._queue and self._socket is not None and time.monotonic() < deadline:
+        while self._has_sendable_packets() and time.monotonic() < deadline:
             time.sleep(0.01)
             with self._lock:
                 self._send_queued()
 
+    def _has_sendable_packets(self) -> bool:
+        return self._socket is not None and bool(self._queue)
+
     def _listen(self, connection: socket.socket) -> None:
+        """Executes the agent's commands until the connection closes. Runs in its own thread."""
         with contextlib.suppress(OSError, ValueError):
             while packet := connection.recv(PACKET_BYTES):
-                command = json.loads(packet)
-                handler = COMMANDS.get(str(command.get("type")))
-                if handler is not None:  # use a thread, so that a slow handler does not delay later commands
-                    threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()
-                else:
-                    from slurm_ft.faults import in_rank  # most runs inject no fault
+                _execute(json.loads(packet))
 
-                    in_rank.execute(command)
+
+def _execute(command: dict[str, Any]) -> None:
+    handler = COMMANDS.get(str(command.get("type")))
+    if handler is not None:  # use a thread, so that a slow handler does not delay later commands
+        threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()
+        return
+    from slurm_ft.faults import in_rank  # most runs inject no fault
+
+    in_rank.execute(command)
 
 
 _channel: Channel | None = None
@@ -137,7 +153,7 @@ step_committed: Publisher[Callable[[], None]] = Publisher()
 """Follows each commit, in the thread that has voted."""
 step_reported: Publisher[Callable[[int], None]] = Publisher()
 """Follows each call of `report` with a step, in the training thread."""
-_phase = ""
+_phase: str | None = None
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
 
@@ -147,7 +163,8 @@ def channel() -> Channel | None:
     global _channel
     name = os.environ.get("SLURM_FT_SOCKET")
     if _channel is None and name:
-        _channel = connected = Channel(name)
+        connected = Channel(name)
+        _channel = connected
         forward_warnings(lambda key, text: connected.send("warning", key=key, text=text))
     return _channel
 
@@ -195,16 +212,18 @@ def report(
         total_steps: The step at which the training ends. With it, the views show the remaining time.
     """
     agent = channel()
-    if agent is not None:
-        previous_step = latest.get("step")
-        for name, value in (("step", step), ("loss", loss)):
-            if value is not None:
-                latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
-        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
-        if latest.get("step") not in (previous_step, 0):
-            step_completed.emit()
-        if step is not None:
-            step_reported.emit(step)
+    if agent is None:
+        return
+    previous_step = latest.get("step")
+    for name, value in (("step", step), ("loss", loss)):
+        if value is not None:
+            latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
+    agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
+    is_new_step = latest.get("step") not in (previous_step, 0)
+    if is_new_step:
+        step_completed.emit()
+    if step is not None:
+        step_reported.emit(step)
 
 
 def report_phase(phase: str, source: str | None = None, step: int | None = None, donor: str | None = None) -> None:
@@ -222,8 +241,8 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
     send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
-def current_phase() -> str:
-    """Returns the last argument of `report_phase`, or ""."""
+def current_phase() -> str | None:
+    """Returns the last argument of `report_phase`, or None before the first call."""
     return _phase
 
 
@@ -261,8 +280,9 @@ def report_vote_error(error: BaseException) -> None:
 def describe_error(error: BaseException) -> str:
     """Returns the error's type and first line. NCCL names the cause further down, so that is added."""
     first_line, _, rest = str(error).strip().partition("\n")
-    details = re.findall(r"^nccl\w+:|(?<=^Last error:\n).+", rest, re.MULTILINE)
-    return " ".join([f"{type(error).__name__}:", first_line, *details])[:500]
+    details = re.findall(NCCL_CAUSE, rest, re.MULTILINE)
+    description = " ".join([f"{type(error).__name__}:", first_line, *details])
+    return description[:MAX_ERROR_LENGTH]
 
 
 def report_exact_data(exact: bool = True, skipped_step: int | None = None, retries: bool = True) -> None:
@@ -297,7 +317,8 @@ class TorchftHandler(logging.Handler):
                 step_committed.emit()
                 step_completed.emit()
         else:
-            self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], quorum_id=quorum_id)
+            error = str(fields.get("error", ""))
+            self._channel.send("torchft_error", error=error[:MAX_ERROR_LENGTH], quorum_id=quorum_id)
 
 
 def observe_torchft(channel: Channel) -> None:

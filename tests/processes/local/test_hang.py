@@ -94,11 +94,11 @@ from slurm_ft.train.replicas import fencing
 quorum = types.SimpleNamespace(received=time.monotonic(), quorum_id=1, replica_ids=[])
 if os.environ["SLURM_FT_ATTEMPT"] == "1":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    before = fencing.refusal(quorum, 0, 60)
+    before = fencing.request_confirmation(fencing.ConfirmationRequest(quorum, 0), 60)
     for step in range(1, 10):
         report(step)
     os.kill(os.getpid(), signal.SIGSTOP)
-    print("refusals:", [before, fencing.refusal(quorum, 9, 60)])
+    print("answers:", [before, fencing.request_confirmation(fencing.ConfirmationRequest(quorum, 9), 60)])
 """
 
 
@@ -107,4 +107,4 @@ def test_hung_rank_cannot_commit_alone_when_the_stack_dump_wakes_it(run):
     run.program.write_text(COMMITS_AFTER_WAKING)
     run.start_with(Policy(hang_after=0.5, kill_grace=60))
     assert run.ended()[0] == 0
-    assert "refusals: ['', 'this attempt has failed']" in run.log(0, 1)
+    assert "answers: [Confirmed(), Refused(reason='this attempt has failed')]" in run.log(0, 1)

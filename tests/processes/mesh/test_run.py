@@ -181,7 +181,9 @@ def ask_to_commit(members, lighthouse="http://lighthouse:1"):
     with as_rank(lighthouse):
         needs_confirmation = len(members) < int(os.environ[env.MAJORITY])
         quorum = SimpleNamespace(received=0.0, quorum_id=1, replica_ids=members)
-        return fencing.refusal(quorum, step=0, timeout=30.0) if needs_confirmation else ""
+        if not needs_confirmation:
+            return fencing.Confirmed()
+        return fencing.request_confirmation(fencing.ConfirmationRequest(quorum, step=0), timeout=30.0)
 
 
 @pytest.mark.compares
@@ -191,9 +193,9 @@ def test_a_restarted_replica_cannot_commit_while_its_peer_exports_a_newer_state(
         late = mesh.slice(replica=1)
         assert errors_of(late.call(fail_in, 0)) == [SupervisionError]
         is_exporting = mesh.slice(replica=0).call(export_slowly, tmp_path)
-        wait_until(lambda: "replica 0 has a newer state" in late.call_one(ask_to_commit, ["late"]).get(60))
-        assert late.call_one(ask_to_commit, ["first", "late"]).get(60) == ""
-        assert late.call_one(ask_to_commit, ["late"], "http://lighthouse:2").get(60) == ""
+        wait_until(lambda: "replica 0 has a newer state" in str(late.call_one(ask_to_commit, ["late"]).get(60)))
+        assert late.call_one(ask_to_commit, ["first", "late"]).get(60) == fencing.Confirmed()
+        assert late.call_one(ask_to_commit, ["late"], "http://lighthouse:2").get(60) == fencing.Confirmed()
         (tmp_path / "exported").touch()
         assert errors_of(is_exporting) == []
 

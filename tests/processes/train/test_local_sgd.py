@@ -20,7 +20,7 @@ torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torc
 
 
 from slurm_ft.node.rank_command import rank_argv  # noqa: E402
-from slurm_ft.train.replicas import fragment_sync, lighthouse, local_sgd  # noqa: E402
+from slurm_ft.train.replicas import fragment_sync, lighthouse, local_sgd, outsiders  # noqa: E402
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
 from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
 from slurm_ft.train.replicas.quorum_client import QuorumClient  # noqa: E402
@@ -288,7 +288,7 @@ def test_only_live_members_are_required(
     view = None if heartbeats is None else lighthouse.LighthouseStatus(heartbeats=heartbeats)
     monkeypatch.setattr(lighthouse, "fetch_status", lambda url: view)
     now = time.monotonic()
-    monkeypatch.setattr(ft, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(outsiders, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(ft.survivors, "lost", {name: now - ago for name, ago in reported_lost.items()})
     assert bare(1, 1, ["a"], required_members=frozenset({"a", "b", "d"}))._missing_members() == absent
 

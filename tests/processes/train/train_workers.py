@@ -370,9 +370,9 @@ def late_store() -> None:
     from torch.distributed import TCPStore
     from torchft import process_group
 
-    from slurm_ft.train.replicas import survivors
+    from slurm_ft.train.replicas import quorum_store
 
-    survivors.install_store(process_group)
+    quorum_store.install(process_group)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

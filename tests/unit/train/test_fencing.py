@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.train.replicas import fencing
+from slurm_ft.train.replicas.fencing import Confirmed, NoReply, Refused
 
 
 class ManagerClient:
@@ -23,12 +24,12 @@ class ManagerClient:
 
 
 @pytest.mark.parametrize(
-    ("members", "refusal", "committed"),
-    [(1, "no answer", False), (1, "", True), (2, "no answer", True)],
+    ("members", "answer", "committed"),
+    [(1, Refused("no answer"), False), (1, Confirmed(), True), (2, Refused("no answer"), True)],
     ids=["refused minority", "confirmed minority", "majority"],
 )
-def test_minority_commits_only_if_confirmed(monkeypatch, members, refusal, committed):
-    monkeypatch.setattr(fencing, "refusal", lambda *_: refusal)
+def test_minority_commits_only_if_confirmed(monkeypatch, members, answer, committed):
+    monkeypatch.setattr(fencing, "request_confirmation", lambda *_: answer)
     client = fencing.FencedClient(ManagerClient(members), majority=2, ranks=1)
     client.request_quorum(step=3)
     assert client.should_commit(0, 3, True, timedelta(seconds=60)) is committed
@@ -38,18 +39,18 @@ def test_minority_commits_only_if_confirmed(monkeypatch, members, refusal, commi
 @pytest.mark.parametrize(
     ("members", "replies", "commits"),
     [
-        (2, ["a newer state"], [False]),
-        (2, [fencing.NO_REPLY], [False]),
-        (2, ["", fencing.NO_REPLY], [True, True]),
-        (1, ["", fencing.NO_REPLY], [True, False]),
-        (2, ["", "a newer state", fencing.NO_REPLY], [True, False, False]),
+        (2, [Refused("a newer state")], [False]),
+        (2, [NoReply()], [False]),
+        (2, [Confirmed(), NoReply()], [True, True]),
+        (1, [Confirmed(), NoReply()], [True, False]),
+        (2, [Confirmed(), Refused("a newer state"), NoReply()], [True, False, False]),
     ],
     ids=["refused", "restarted", "kept training", "minority", "known to be outdated"],
 )
 def test_only_a_majority_that_kept_training_commits_without_the_controller(monkeypatch, members, replies, commits):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
     pending = iter(replies)
-    monkeypatch.setattr(fencing, "refusal", lambda *_: next(pending))
+    monkeypatch.setattr(fencing, "request_confirmation", lambda *_: next(pending))
     client = fencing.FencedClient(ManagerClient(members), majority=2, ranks=1)
     for step, committed in enumerate(commits, 3):
         client.inner.id += 1
@@ -61,7 +62,7 @@ def test_only_a_majority_that_kept_training_commits_without_the_controller(monke
 def test_healthy_steps_do_not_ask_the_controller(monkeypatch, members, questions):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
     asked = []
-    monkeypatch.setattr(fencing, "refusal", lambda *question: asked.append(question) or "")
+    monkeypatch.setattr(fencing, "request_confirmation", lambda *question: asked.append(question) or Confirmed())
     client = fencing.FencedClient(ManagerClient(members), majority=2, ranks=1)
     for step in range(3, 9):
         client.request_quorum(step=step)

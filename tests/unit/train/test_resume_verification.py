@@ -21,7 +21,7 @@ PRESET = Preset(checkpoints=("last.pt",))
 def packets(monkeypatch):
     sent = []
     monkeypatch.setattr(progress, "send", lambda kind, **fields: sent.append(fields.get("phase") or fields["text"]))
-    monkeypatch.setattr(progress, "_phase", "")
+    monkeypatch.setattr(progress, "_phase", None)
     monkeypatch.setattr(notices, "_warnings", {})
     monkeypatch.setattr(observer, "counter", observer.StepCounter())
     monkeypatch.setattr("slurm_ft.train.world.phase.has_started", False)

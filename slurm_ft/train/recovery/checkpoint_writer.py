@@ -71,6 +71,7 @@ class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
 
     @watched()
     def _publish(self) -> None:
+        """Switches the directory to the new checkpoint, and deletes the shards of earlier ones."""
         obsolete = {path.name for path in self.draft.revoke_earlier()}
         with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
             obsolete |= _shards(dcp.FileSystemReader(self.path).read_metadata())
@@ -147,7 +148,8 @@ class DeferredWriter(ReplacingWriter):
             self._shared_results.set(key, signing.sign(key, pickle.dumps(result)))
         else:
             results += map(self._receive, self._keys[1:])
-        if errors := [result for result in results if isinstance(result, str)]:
+        errors = [result for result in results if isinstance(result, str)]
+        if errors:
             raise OSError(f"{self.path} was not written: {errors[0]}")
         if self._rank == 0:
             super().finish(self._metadata, results)

@@ -49,7 +49,10 @@ class Draft:
     def is_overtaken(self) -> bool:
         """Returns whether a write of a state that is at least as new has begun since this one."""
         with contextlib.suppress(OSError):
-            return any(step >= self._step and self._began < began <= time.time() for _, step, began in self._entries())
+            for _, step, began in self._entries():
+                is_later = self._began < began <= time.time()
+                if is_later and step >= self._step:
+                    return True
         return False
 
     def revoke_earlier(self) -> list[Path]:
@@ -79,7 +82,8 @@ class Draft:
 
     def _was_written_meanwhile(self, file: Path) -> bool:
         with contextlib.suppress(OSError):
-            return self._began < current_stat(file).st_mtime - clock_offset(self.path) <= time.time()
+            modified = current_stat(file).st_mtime - clock_offset(self.path)  # by this node's clock
+            return self._began < modified <= time.time()
         return False
 
     def remove(self) -> None:

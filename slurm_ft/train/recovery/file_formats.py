@@ -21,16 +21,24 @@ def is_truncated(file: Path) -> bool:
             return file.suffix == ".safetensors" or start[:1] in (b"", b"P", PICKLE)
         if file.suffix != ".safetensors":
             return start.startswith(b"PK") and not _has_zip_directory(stream)
-        length = int.from_bytes(start, "little")
-        try:
-            entries = json.loads(stream.read(min(length, size))).values()
-        except ValueError:
-            return True
-        return bool(size < 8 + length + max((e["data_offsets"][1] for e in entries if "data_offsets" in e), default=0))
+        return _is_truncated_safetensors(stream, header_bytes=int.from_bytes(start, "little"), size=size)
+
+
+def _is_truncated_safetensors(stream: BinaryIO, header_bytes: int, size: int) -> bool:
+    """Returns whether a file of `size` bytes lacks a part of its header or its tensors. `stream` is at the header."""
+    try:
+        entries = json.loads(stream.read(min(header_bytes, size))).values()
+    except ValueError:
+        return True
+    tensor_ends = [entry["data_offsets"][1] for entry in entries if "data_offsets" in entry]
+    return bool(size < 8 + header_bytes + max(tensor_ends, default=0))
 
 
 def _has_zip_directory(stream: BinaryIO) -> bool:
-    """zipfile.is_zipfile() would accept the four bytes of the end marker in the middle of a tensor."""
+    """Returns whether a zip file ends with its directory.
+
+    zipfile.is_zipfile() would accept the four bytes of the end marker in the middle of a tensor.
+    """
     try:
         with zipfile.ZipFile(stream) as archive:
             return bool(archive.namelist())
@@ -45,7 +53,7 @@ def is_zip(path: str) -> bool:
 
 
 def has_valid_checksums(path: str) -> bool:
-    """Reads all of a file of torch.save(). Other formats have no checksums."""
+    """Verifies the checksums in a file of torch.save(), by reading all of it. Other formats have none, and pass."""
     if not is_zip(path):
         return True
     try:

@@ -14,7 +14,7 @@ FLUSHED_BY_TORCH = (".distcp",)
 
 
 def flush_checkpoint(path: str) -> None:
-    """Raises OSError if this node's part of the checkpoint may be lost. An object store needs no flush."""
+    """Flushes this node's part of a checkpoint to disk, or raises OSError. An object store needs no flush."""
     if path and "://" not in path:
         durable.flush_tree(path, FLUSHED_BY_TORCH)
 

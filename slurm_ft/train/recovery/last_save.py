@@ -67,7 +67,8 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     if env.MESH_RANK in os.environ:
         warn("last_save", 'last_save() finds nothing on this mesh; use `Allocation.processes(restart="replica")`')
     protection.update(resumes=True)
-    if not progress.latest and next(_lookups) == 0:
+    chooses_resume_point = not progress.latest and next(_lookups) == 0
+    if chooses_resume_point:
         newest = _same_in_all_ranks(newest)
     debug(f"last_save(): the newest intact checkpoint in saved.json is {newest}")
     offered_step = newest.step if newest else 0
@@ -94,19 +95,22 @@ def _is_listed(step: int) -> bool:
     return any(save.step >= step for save in _listed_saves(os.environ[env.RUN]))
 
 
-def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
-    """Returns the checkpoint that the first rank found, because a peer may complete another while this replica
-    starts."""
+def _has_process_group() -> bool:
     distributed = sys.modules.get("torch.distributed")
-    if distributed is None or not distributed.is_available() or not distributed.is_initialized():
+    return distributed is not None and distributed.is_available() and distributed.is_initialized()
+
+
+def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
+    """Returns the checkpoint that the first rank found. A peer may complete another while this replica starts."""
+    if not _has_process_group():
         return newest
     from slurm_ft.train import signing  # a script without ranks need not load OpenSSL
 
     with suppress_logged("the ranks may choose different checkpoints", RuntimeError):
         store = default_store()
         key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
-        # Whoever chooses the path chooses what the ranks unpickle.
-        own = signing.sign(key, json.dumps(newest and astuple(newest)).encode())
+        fields = None if newest is None else astuple(newest)
+        own = signing.sign(key, json.dumps(fields).encode())  # whoever chooses the path chooses what the ranks unpickle
         agreed = json.loads(signing.verify(key, store.compare_set(key, "", own)))
         return LastSave(*agreed) if agreed else None
     return newest
@@ -123,7 +127,7 @@ def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
         saves = saved.entries(_read_index(Path(folder, "saved.json")), folder)
         replica = os.environ.get("SLURM_FT_REPLICA", "")
-        return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
+        return [_parse_entry(item, replica) for item in saves if _is_for_replica(item, replica)]
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError) as error:
         debug(f"saved.json lists no checkpoint: {error!r}")
         return []  # other errors propagate: no checkpoint would make the program start over
@@ -131,19 +135,30 @@ def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
 
 def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
     for save in reversed(_listed_saves(folder)):
-        is_file = save.path and "://" not in save.path
-        problem = retry(_problem_of, Path(save.path)) if is_file else ""
-        if not problem:
+        if not save.path or "://" in save.path:  # there is no file to check
+            return save
+        problem = retry(_problem_of, Path(save.path))
+        if problem is None:
             return save
         print(f"slurm-ft: the checkpoint of step {save.step} {problem}: {save.path}", file=sys.stderr)
     return None
 
 
-def _problem_of(path: Path) -> str:
+def _problem_of(path: Path) -> str | None:
+    """Returns why a checkpoint cannot be loaded, as the end of a sentence, or None if it seems intact."""
     if not refreshed(path).exists():
         return "no longer exists"
     is_torchs = path.suffix in TORCH_SUFFIXES and path.is_file()
-    return "was torn by a later write" if is_torchs and is_truncated(path) else ""
+    if is_torchs and is_truncated(path):
+        return "was torn by a later write"
+    return None
+
+
+def _is_for_replica(item: Mapping[str, Any], replica: str) -> bool:
+    """Returns whether an entry of `saved.json` serves `replica`. It has `parts` if replicas train independently."""
+    if not replica:
+        return True
+    return replica in item.get("parts", [replica])
 
 
 def _parse_entry(item: Mapping[str, Any], replica: str) -> LastSave:

@@ -47,8 +47,12 @@ class PendingCheckpoint:
         self._finished = False
 
     def announce(self, folder: str = "", began: float | None = None) -> None:
-        """The agent times the write from the packet's time `m`. The run allows for that before its time limit."""
-        self._send(ended=False, files=[folder] if folder else [], format=self.format, m=began or time.monotonic())
+        """Reports that the write has begun, at the monotonic time `began` or now.
+
+        The agent times the write from then on. The run allows for that before its time limit.
+        """
+        files = [folder] if folder else []
+        self._send(ended=False, files=files, format=self.format, m=began or time.monotonic())
 
     def finish(
         self, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", model: str | os.PathLike[str] = ""
@@ -58,50 +62,70 @@ class PendingCheckpoint:
         The files are flushed first. If `writes` or `flushed` are still running, the thread that completes the last one
         sends the report.
         """
-        work: list[Future[Any] | None] = [*self.writes.values(), self.flushed]
-        if running := [future for future in work if future and not future.done()]:
-            running[0].add_done_callback(lambda _: self.finish(path, wrote, error, model))
+        running = self._running_work()
+        if running is not None:
+            running.add_done_callback(lambda _: self.finish(path, wrote, error, model))
             return
         if self._finished:
             return
         self._finished = True
         for write in self.writes.values():
             failure = write.exception()
-            error = error or (describe(failure) if failure else "")
-            wrote = wrote and not failure and write.result()
-        name = ""
-        if wrote:
-            name = os.fspath(path) or next(iter(self.writes), "")
+            if failure is None:
+                wrote = wrote and write.result()
+            else:
+                wrote = False
+                error = error or describe(failure)
+        name = self._name(path) if wrote else ""
+        if wrote and not error:
+            try:
+                self._flush(absolute(name), os.fspath(model))
+            except Exception as cause:
+                error = f"the files were not flushed to disk: {describe(cause)}"
+            else:
+                written.emit(self.step)
+        self._send_end(name, wrote, error, os.fspath(model))
+
+    def _running_work(self) -> Future[Any] | None:
+        """Returns the first write or flush that has not ended, if any."""
+        for future in [*self.writes.values(), self.flushed]:
+            if future is not None and not future.done():
+                return future
+        return None
+
+    def _name(self, path: str | os.PathLike[str]) -> str:
+        """Returns `path`. If that is empty, the directory of the first write takes its place."""
+        name = os.fspath(path)
+        if not name and self.writes:
+            return next(iter(self.writes))
+        return name
+
+    def _flush(self, path: str, model: str) -> None:
+        """Makes the files survive the loss of this node. Raises an error if they may not."""
+        if self.flushed is not None:
+            self.flushed.result()
+        elif self.format != "titan":  # each rank has flushed its own file
+            flush_checkpoint(path)
+        flush_checkpoint(model)
+
+    def _send_end(self, name: str, wrote: bool, error: str, model: str) -> None:
         full = absolute(name)
-        if wrote and not error:
-            error = self._flush(full, os.fspath(model))
-        if wrote and not error:
-            written.emit(self.step)
+        final_model = ""
+        if self.final:
+            final_model = absolute(model) or full
         self._send(
             ended=True,
             path=name,
             absolute_path=full if full != name else "",
             wrote=wrote,
             error=error[:MAX_ERROR_LENGTH],
-            model=(absolute(os.fspath(model)) or full) if self.final else "",
+            model=final_model,
             files=[full] if name and self.removable else [],
             format="dcp" if full in self.writes else self.format,
             overwritten=self.overwritten,
         )
         if channel := progress.channel():
             channel.flush()  # the process may be about to exit
-
-    def _flush(self, path: str, model: str) -> str:
-        """Returns why the files may not survive the loss of this node, or ""."""
-        try:
-            if self.flushed is not None:
-                self.flushed.result()
-            elif self.format != "titan":  # each rank has flushed its own file
-                flush_checkpoint(path)
-            flush_checkpoint(model)
-        except Exception as failure:
-            return f"the files were not flushed to disk: {describe(failure)}"
-        return ""
 
     def _send(self, **fields: Unpack[CheckpointPart]) -> None:
         if channel := progress.channel():

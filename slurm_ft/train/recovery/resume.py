@@ -123,11 +123,14 @@ class Recovery:
         Discards the states that the controller has given up, except ordinary checkpoints. Stops the replica if the
         newest state must not be used. With --force-resume, a state that does not fit is discarded instead.
         """
-        for candidate in [each for each in self._offers if each.source != DISK and self.is_given_up(each)]:
+        given_up = [each for each in self._offers if each.source != DISK and self.is_given_up(each)]
+        for candidate in given_up:
             self._discard(candidate, "training has kept failing after resuming from it")
-        while (chosen := newest(self._offers, not_before)) and chosen.misfit:
+        chosen = newest(self._offers, not_before)
+        while chosen is not None and chosen.misfit:
             self._refuse_unless_forced(chosen, chosen.misfit)
             self._discard(chosen, chosen.misfit)
+            chosen = newest(self._offers, not_before)
         self.chosen = chosen
         for candidate in sorted(self._offers, key=_merit, reverse=True):
             debug(f"candidate: {describe(candidate)}: {_verdict(candidate, chosen, not_before)}")
@@ -147,7 +150,9 @@ class Recovery:
         A finished training's state is never given up, because it is not to blame for what fails after the training.
         """
         step = os.environ.get(env.GIVEN_UP_STEP)
-        if not step or (self._training is not None and self._training.entry.finished is not None):
+        if not step:
+            return False
+        if self._training is not None and self._training.entry.finished is not None:
             return False
         # The snapshot of the step before would lead to the same failure.
         first = int(step) - 1 if candidate.source in (SNAPSHOT, LIVE) else int(step)
@@ -198,7 +203,8 @@ class Recovery:
         if failed.source != DISK:
             self.reject(failed, str(error))
         self._discard(failed, str(error))
-        self.chosen = newest(older := store.candidates())
+        older = store.candidates()
+        self.chosen = newest(older)
         # If an older checkpoint fails as well, the cause is not in the files.
         if self.chosen is None or self._has_fallen_back:
             self._refuse_checkpoints(str(error), store.remedy)
@@ -240,32 +246,37 @@ class Recovery:
         if training is None:
             return
         self._refuse_outdated_result(resumed)
+        if resumed is not None:
+            self._refuse_other_split(resumed, training)
+            conditions.require_no(self._changes, describe(resumed), training.has_same_files)
+            is_of_earlier_release = not training.entry.submission and training.entry.released_key
+            if is_of_earlier_release and resumed.source != DISK:
+                warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
+        if not (self.is_requested or training.is_extended):
+            self.warn_of_old_result()
+        self._record_start(training)
+
+    def _refuse_other_split(self, resumed: Candidate, training: JournaledTraining) -> None:
+        """Stops the replica if other random numbers may have split the data differently than for `resumed`."""
         redrawn = self._redrawn
-        if resumed and not redrawn:
+        if not redrawn:
             redrawn = _redrawn_since(resumed, training)
-        if resumed and redrawn and not self._is_forced:  # not even a resubmission means another split
+        if redrawn and not self._is_forced:  # not even a resubmission means another split
             refusal.refuse(
                 f"{describe(resumed)} may be of another random split of the data: {redrawn[0]}",
                 "seed the split of each training; with --force-resume, a resubmission goes on regardless",
             )
-        if resumed:
-            conditions.require_no(self._changes, describe(resumed), training.has_same_files)
-        is_of_earlier_release = not training.entry.submission and training.entry.released_key
-        if resumed and resumed.source != DISK and is_of_earlier_release:
-            warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
-        if not (self.is_requested or training.is_extended):
-            self.warn_of_old_result()
-        starts_over = training.entry.has_started and not resumed
+
+    def _record_start(self, training: JournaledTraining) -> None:
+        """Reports the start of the training to the agent, and records it in the journal."""
+        has_resumed = self.resumed is not None
+        starts_over = training.entry.has_started and not has_resumed
         is_repeated = training.may_be_repeated or training.entry.is_over or starts_over
         if training.is_writer:
             progress.report_training(is_repeated and not training.is_extended)
         self._changes = []
         self._redrawn = []
-        training.start(self.conditions, has_resumed=resumed is not None)
-
-    def _resumes_old_result(self) -> bool:
-        training = self._training
-        return training is not None and training.is_old_result and not (training.is_extended or self.is_requested)
+        training.start(self.conditions, has_resumed=has_resumed)
 
     def _refuse_outdated_result(self, resumed: Candidate | None) -> None:
         """Stops the replica if a resubmitted script would get a finished training's result despite a change.
@@ -274,13 +285,17 @@ class Recovery:
         new result.
         """
         training = self._training
-        if not (resumed and training and training.is_writer) or self._is_forced:
+        if resumed is None or training is None:
             return
-        if training.is_old_result and training.is_extended and not self.is_requested:
+        if self._is_forced or self.is_requested:
+            return
+        if not training.is_writer or not training.is_old_result:
+            return
+        if training.is_extended:
             _refuse_unless_only_longer(training)
-        if not self._resumes_old_result():
             return
-        if found := [*_changes_since_success(training), *self._changes]:
+        found = [*_changes_since_success(training), *self._changes]
+        if found:
             refusal.refuse(
                 f"it has finished in an earlier job, and would return that result although {found[0]}",
                 "use a new --run-dir to train it again, or add --force-resume to keep the result",
@@ -292,7 +307,9 @@ class Recovery:
         A run that has failed after its training is not refused, because the edit may be to what has failed.
         """
         resumed = self.resumed
-        if resumed and self._training and not self.is_restart and resumed.step == self._training.entry.finished:
+        if resumed is None or self._training is None or self.is_restart:
+            return
+        if resumed.step == self._training.entry.finished:
             finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
             warn("nothing_to_train", f"{finished}, and no edit affects it; to train it again, use a new --run-dir")
 
@@ -317,7 +334,8 @@ class Recovery:
         if doubt:
             warn("unverified", f"the resume from {describe(resumed)} is unverified: {doubt}")
         step = None if doubt else resumed.step
-        progress.report_phase("resumed" if lacking or doubt else "healed", source=resumed.source, step=step)
+        is_whole = not lacking and not doubt
+        progress.report_phase("healed" if is_whole else "resumed", source=resumed.source, step=step)
 
 
 def _refuse_unless_only_longer(training: JournaledTraining) -> None:
@@ -326,7 +344,8 @@ def _refuse_unless_only_longer(training: JournaledTraining) -> None:
     More steps at another learning rate are a new experiment, which must not take over the old experiment's checkpoints.
     """
     settings = {name: value for name, value in training.identity.settings.items() if name not in LENGTHS}
-    if found := changes(training.entry.identity.settings, settings):
+    found = changes(training.entry.identity.settings, settings)
+    if found:
         refusal.refuse(
             f"it has finished in an earlier job, and would continue that model for more steps although {found[0]}",
             "use a new --run-dir and output directory to train it again, or add --force-resume to continue",
@@ -342,7 +361,8 @@ def _redrawn_since(resumed: Candidate, training: JournaledTraining) -> list[str]
     for other in training.others:
         old = other.entry.identity
         has_written_it = any(each.path == resumed.path for each in other.entry.checkpoints)
-        if has_written_it and other.has_other_draws and (old.name, old.settings) == (new.name, new.settings):
+        is_same_training = old.name == new.name and old.settings == new.settings
+        if has_written_it and is_same_training and other.has_other_draws:
             return changes(old.data, new.data) if new.data else [OTHER_DRAWS]
     return []
 
@@ -354,13 +374,15 @@ def _changes_since_success(training: JournaledTraining) -> list[str]:
     if success.files is None:
         return ["its files were not pinned, and may have changed"]
     last_start = training.entry.submission_id
-    if success.id and last_start and last_start not in (success.id, *success.since):
+    has_ids = success.id and last_start
+    if has_ids and last_start not in (success.id, *success.since):
         return ["the last job has skipped it, so its files may have changed"]
     old = training.entry.identity
     new = training.identity
     found = [f"{path} has changed" for path in results.changed_files(success.files)]
     found += changes(old.settings | old.data, new.settings | new.data)
     has_other_inputs = bool(old.inputs) and old.inputs != new.inputs  # an earlier release has recorded none
-    if has_other_inputs or success.command not in ("", training.submission.command):
+    has_other_command = success.command not in ("", training.submission.command)
+    if has_other_inputs or has_other_command:
         found.append("its command or its environment has changed")
     return found

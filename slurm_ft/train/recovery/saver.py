@@ -1,7 +1,6 @@
 """Decides when a rank writes a checkpoint, and reports the result to the agent.
 
-All ranks of a replica must save at the same training step, but a request reaches them at different times. So only rank
-0 acts on it, and proposes a step to the others (runtime/communication/step_agreement.py).
+All ranks of a replica must save at the same training step. save_agreement.py sees to that.
 
 This module uses torch only if the program has imported it.
 
@@ -14,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -23,11 +21,12 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import save_interval
-from slurm_ft.train.patches import observer
+from slurm_ft.train.recovery.finite_check import has_diverged
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
+from slurm_ft.train.recovery.save_agreement import SaveAgreement
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.rendezvous import replica_store
-from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
+from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import pause, sigterm
 from slurm_ft.util.files import absolute
@@ -46,9 +45,7 @@ class Saver:
     """
 
     def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
-        self._rank = rank
-        self._ranks = ranks
-        self._connect_store = store or replica_store
+        self._agreement = SaveAgreement(rank, ranks, store or replica_store)
         self._registered = False
         self._is_postponing = False
 
@@ -63,28 +60,28 @@ class Saver:
         self._own_counts: dict[int, int] = {}
         self._last_own: PendingCheckpoint | None = None
 
-        # The agreement between ranks. It counts calls of `due`, because only rank 0 may know the training step.
-        self._store: Any = None
-        self._polls = 0
-        self._agreements = 0
-        self._target: AgreedStep | None = None
-
         self.every_steps: int | None = None
         self.callback: Callback | None = None
         self.used_by_script = False
         self.written_step: int | None = None  # of the last checkpoint that the script has written
 
     def register(self, every: str = "", keep: int = 0) -> None:
-        """Notifies the agent that this rank accepts checkpoint requests, with the program's default interval and
-        retention."""
+        """Tells the agent that this rank accepts checkpoint requests.
+
+        `every` and `keep` are the program's default interval and retention. Without them, only the first call counts.
+        """
         channel = progress.channel()
-        if channel is not None and (not self._registered or every or keep):
-            self._registered = True
-            self.every_steps = interval_steps(every)
-            progress.COMMANDS["save"] = self.receive_request
-            pause.announce(pause.CHECKPOINT)
-            sigterm.outlive_preemption()
-            channel.send("can_save", every=every, keep=keep)
+        if channel is None:
+            return
+        has_defaults = bool(every or keep)
+        if self._registered and not has_defaults:
+            return
+        self._registered = True
+        self.every_steps = interval_steps(every)
+        progress.COMMANDS["save"] = self.receive_request
+        pause.announce(pause.CHECKPOINT)
+        sigterm.outlive_preemption()
+        channel.send("can_save", every=every, keep=keep)
 
     def hand_to_script(self) -> None:
         """Records that the script answers requests itself. A default callback ends, with its interval and retention."""
@@ -103,6 +100,7 @@ class Saver:
             self._is_postponing = False
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
+        """Stores the agent's request. A periodic one is dropped while a checkpoint is being written."""
         if not command.get("periodic"):
             self._requested = str(command.get("id", ""))
         elif self._current is None:
@@ -110,31 +108,38 @@ class Saver:
 
     def due(self, step: int | None = None) -> bool:
         """Returns whether this rank is to save now. Call it once per step, with the step if all ranks know it."""
-        self._polls += 1
+        self._agreement.polls += 1
         sigterm.outlive_preemption()
         self.answer_if_written()
         if self._current is not None:
             return True
         if managers.catching_up():  # its untrained weights must not become the newest checkpoint
             return False
-        if self._ranks > 1 and self._store is None:
-            self._store = self._connect_store()
-        self._share_divergence()
+        has_other_ranks = self._agreement.connect()
+        self._agreement.share_divergence()
         if step is None:  # rank 0 may be the only one that reports steps, so it decides ahead
-            step = int(progress.latest.get("step", self._polls))
-            ahead = STEPS_AHEAD if self._store is not None else 0
-            self._periodic = self._by_step(step + ahead) or self._periodic
-            request = self._coordinate(self._answerable)
+            step = int(progress.latest.get("step", self._agreement.polls))
+            ahead = STEPS_AHEAD if has_other_ranks else 0
+            by_interval = self._request_by_interval(step + ahead)
+            if by_interval is not None:
+                self._periodic = by_interval
+            request = self._agreement.agreed_request(self._answerable_request())
         else:
-            by_step = self._by_step(int(step))
-            request = self._coordinate(self._answerable) or by_step
+            by_interval = self._request_by_interval(int(step))
+            request = self._agreement.agreed_request(self._answerable_request())
+            if not request:
+                request = by_interval
         if not request:
             return False
+        return self._start_answer(step, request, has_other_ranks)
+
+    def _start_answer(self, step: int, request: str, has_other_ranks: bool) -> bool:
+        """Opens the checkpoint for a request. Returns False if that has failed, because the state is not finite."""
         pending = self._open(step, request)
         # A script may register its callback in rank 0 alone. But without torch.distributed nothing keeps the ranks in
         # step, and at a periodic checkpoint one that has not registered may just be starting late.
-        pending.all_ranks = self._store is None and request != self._requested
-        if self._replica_diverged():  # the script might overwrite its last good checkpoint
+        pending.all_ranks = not has_other_ranks and request != self._requested
+        if self._agreement.replica_has_diverged():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False
         self._current = pending
@@ -146,56 +151,27 @@ class Saver:
         if self._current is not None and self._current.writes:
             self.answer(self._current.step, "", True, "")
 
-    def _by_step(self, step: int) -> str:
-        """Returns a request id if a multiple of the step interval has been reached since the last call."""
+    def _request_by_interval(self, step: int) -> str | None:
+        """Returns a new request ID if a multiple of the step interval has been reached since the last call."""
         before = max(0, step - 1) if self._last_step is None else self._last_step
         self._last_step = step
         if not self.every_steps or step // self.every_steps <= before // self.every_steps:
-            return ""
-        return f"step-{step}.{self._polls}"
+            return None
+        return f"step-{step}.{self._agreement.polls}"
 
-    def _diverged(self) -> bool:
-        """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
-        if optimizers := list(observer.counter.optimizers.values()):
-            from slurm_ft.train.state.finite import all_finite
+    def _answerable_request(self) -> str | None:
+        """Returns the ID of the unanswered request, unless an answer could lose work. That waits for a later quorum.
 
-            with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators
-                groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-                return not all_finite([p for group in groups for p in group["params"] if p.requires_grad])
-        return not _loss_is_finite()
-
-    def _share_divergence(self) -> None:
-        if self._store is not None and not _loss_is_finite() and self._diverged():
-            with contextlib.suppress(RuntimeError):
-                self._store.set(f"slurm_ft/diverged/{self._polls + STEPS_AHEAD}", "1")
-
-    def _replica_diverged(self) -> bool:
-        """Returns whether any rank has diverged. All ranks must agree: one that skipped a collective save would block
-        the others."""
-        if self._store is None:
-            return self._diverged()
-        with contextlib.suppress(RuntimeError):
-            return has_key(self._store, f"slurm_ft/diverged/{self._polls}")
-        return False
-
-    def _coordinate(self, request: str) -> str:
-        """Returns the ID of the request that all ranks answer in this training step, or ""."""
-        if self._store is None:
-            return request
-        key = f"slurm_ft/save/{self._agreements}"
-        try:
-            if self._target is None and self._rank > 0:
-                self._target = agree_on_step(self._store, key, self._polls)
-            elif self._target is None and request:
-                self._target = agree_on_step(self._store, key, self._polls, proposal=request)
-        except RuntimeError:  # rank 0 has finished and closed the store
-            return ""
-        if self._target is None or self._polls < self._target.step:
-            return ""
-        id = self._target.request
-        self._target = None
-        self._agreements += 1
-        return id
+        An outdated state would become the newest checkpoint. After a failed link, the writer may have been stopped.
+        """
+        waiting = self.waiting
+        if not waiting:
+            return None
+        if managers.is_outdated() or managers.link_failed():
+            return None
+        if self._agreement.is_deciding and managers.is_left_behind():
+            return None
+        return waiting
 
     @property
     def answering(self) -> str:
@@ -206,18 +182,6 @@ class Saver:
     def waiting(self) -> str:
         """The ID of the unanswered request, or "". For trainers that coordinate their ranks themselves."""
         return self.requested or self.periodic
-
-    @property
-    def _answerable(self) -> str:
-        """Like `waiting`, but "" until a later quorum if an answer could lose work.
-
-        An outdated state would become the newest checkpoint. After a failed link, the writer may have been stopped.
-        """
-        waiting = self.waiting
-        if not waiting or managers.is_outdated() or managers.link_failed():
-            return ""
-        is_deciding = self._rank == 0 and self._target is None
-        return "" if is_deciding and managers.is_left_behind() else waiting
 
     @property
     def requested(self) -> str:
@@ -246,6 +210,7 @@ class Saver:
         return pending
 
     def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:
+        """Returns a new checkpoint that answers `request`, or one of the program's own."""
         self._periodic = ""  # any checkpoint satisfies it
         step = int(step)
         if request:
@@ -258,8 +223,11 @@ class Saver:
 
     def track(self, step: int, folder: str, write: Future[bool], final: bool, id: str = "") -> None:
         """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
-        pending = self._current or self._open(step, final=final)
-        pending.id = id or pending.id
+        pending = self._current
+        if pending is None:
+            pending = self._open(step, final=final)
+        if id:
+            pending.id = id
         pending.writes[folder] = write
         pending.final |= final
         if not write.done():
@@ -286,19 +254,14 @@ class Saver:
         pending = self._current
         self._current = None
         if pending is None:
-            pending = self._open(step, final=final)
-            last = self._last_own
-            same_path = last is not None and absolute(path) in last.writes
-            if last and (last.step == step or same_path):
-                if not final and (same_path or not path):
-                    return  # reported already
-                pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
-            if final and wrote and not pending.writes:
-                pending.announce()  # the run fails if another rank dies before it has reported its part
+            pending = self._open_own(step, path, wrote, final)
+        if pending is None:
+            return
         pending.step = int(step)
         pending.flushed = flushed
         pending.final = pending.final or final
-        if not error and not pending.writes and self._diverged():
+        is_unchecked = not error and not pending.writes  # `optimizer.save` checks the state itself
+        if is_unchecked and has_diverged():
             error = NOT_FINITE
             pending.overwritten = True
         pending.finish(path, wrote, error)
@@ -306,9 +269,26 @@ class Saver:
             self.written_step = pending.step if wrote else None
             pause.hold(pending.id, pending.step)
 
+    def _open_own(self, step: int, path: str, wrote: bool, final: bool) -> PendingCheckpoint | None:
+        """Opens a checkpoint that the script reports by itself. Returns None if `optimizer.save` has reported it."""
+        pending = self._open(step, final=final)
+        last = self._last_own
+        if last is not None:
+            has_same_path = absolute(path) in last.writes
+            if has_same_path or last.step == step:
+                names_other_path = bool(path) and not has_same_path
+                if not final and not names_other_path:
+                    return None
+                pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
+        if final and wrote and not pending.writes:
+            pending.announce()  # the run fails if another rank dies before it has reported its part
+        return pending
+
     def at_step(self, step: int) -> None:
         """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
-        if self.callback is None or self._is_postponing or not self.due(step):
+        if self.callback is None or self._is_postponing:
+            return
+        if not self.due(step):
             return
         try:
             path = self.callback(step)
@@ -319,13 +299,10 @@ class Saver:
             traceback.print_exc()  # a failed checkpoint must not stop training
             path = None
             error = describe(failure)
-        if self._current is not None:  # unless the callback has called saved()
-            self.answer(step, os.fspath(path) if isinstance(path, (str, os.PathLike)) else "", not error, error)
-
-
-def _loss_is_finite() -> bool:
-    loss = progress.latest.get("loss")
-    return not isinstance(loss, float) or math.isfinite(loss)
+        if self._current is None:  # the callback has called saved()
+            return
+        location = os.fspath(path) if isinstance(path, (str, os.PathLike)) else ""
+        self.answer(step, location, wrote=not error, error=error)
 
 
 def _option(name: str) -> Any:
@@ -334,7 +311,10 @@ def _option(name: str) -> Any:
 
 def interval_steps(default: str = "") -> int | None:
     """Returns `--save-every` if it is a number of steps. The controller handles durations."""
-    return (save_interval.parse_interval(_option("every") or default) or save_interval.SaveInterval()).steps or None
+    interval = save_interval.parse_interval(_option("every") or default)
+    if interval is None or not interval.steps:
+        return None
+    return interval.steps
 
 
 def _has_keep_saves_option() -> bool:
@@ -356,8 +336,10 @@ def local_saver() -> Saver | None:
 
 
 def saver(keep: int = 0) -> Saver | None:
-    """Returns the saver for a trainer that uses `waiting` and `begin`. Periodic checkpoints are on by default, and
-    `keep` is the default for `--keep-saves`."""
+    """Returns the saver for a trainer that uses `waiting` and `begin`.
+
+    Periodic checkpoints are on by default, and `keep` is the default for `--keep-saves`.
+    """
     instance = local_saver()
     if instance is not None:
         instance.register(DEFAULT_INTERVAL, keep)

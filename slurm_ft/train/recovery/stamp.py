@@ -38,6 +38,8 @@ from slurm_ft.train.world import identity
 KEY = "slurm_ft_stamp"
 """The key of the stamp's JSON text in a checkpoint."""
 Tensors = Mapping[str, torch.Tensor]
+RankPart = tuple[Fingerprint, dict[str, tuple[int, ...]]]
+"""A rank's fingerprint, and the `_shard_index` of each of its tensors."""
 
 
 def named_tensors(
@@ -63,21 +65,19 @@ class Stamp:
 
     @staticmethod
     def take(tensors: Tensors, current: Conditions, ranks: ReplicaGroup, keeps_one_copy: bool) -> Stamp:
-        """A collective, which returns the same stamp in all ranks, with the conditions of rank 0.
+        """Returns the same stamp in all ranks, with the conditions of rank 0. This is a collective.
 
         With `keeps_one_copy`, the format stores a replicated tensor only once. If its copies have drifted apart, as
         through `max_norm` of an embedding, it is unknown which one that is, and the tensor is left out.
         """
         shards = {name: _shard_index(tensor) for name, tensor in tensors.items()}
 
-        def combine(gathered: list[tuple[Fingerprint, dict[str, tuple[int, ...]]]]) -> Stamp:
+        def combine(gathered: list[RankPart]) -> Stamp:
             total = fingerprint.combine(values for values, _ in gathered)
-            first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
-            for values, indices in gathered if keeps_one_copy else ():
-                for name, value in values.items():
-                    if first_copies.setdefault((name, indices[name]), value) != value:
-                        total.pop(name, None)
-            return Stamp(total, conditions=dict(current), origin=_origin())
+            if keeps_one_copy:
+                for name in _drifted_copies(gathered):
+                    total.pop(name, None)
+            return Stamp(total, conditions=dict(current), origin=_origin() or "")
 
         return ranks.reduce((fingerprint.of_rank(tensors), shards), combine)
 
@@ -103,7 +103,8 @@ class Stamp:
         return identity.changes(self.conditions, now)
 
     def require_no(self, changes: list[str], path: str) -> None:
-        is_automatic = bool(self.origin) and self.origin == _origin() and RankInfo.from_environ().is_restart
+        """Stops an automatic restart of the submission that wrote this stamp if there are `changes`."""
+        is_automatic = self.origin == _origin() and RankInfo.from_environ().is_restart
         conditions.require_no(changes, path, is_automatic)
 
 
@@ -111,11 +112,28 @@ def describe_mismatch(names: list[str], path: str) -> str:
     return f"after loading {path}, {fingerprint.describe(names)} did not match the checkpoint's fingerprint"
 
 
-def _origin() -> str:
-    """Identifies the submission, or is "". A requeue with another size may rightly derive other settings from it."""
-    submission = os.environ.get(env.SUBMISSION, "")
+def _drifted_copies(ranks: Iterable[RankPart]) -> set[str]:
+    """Returns the names of the tensors of which two ranks hold the same part, but with different values."""
+    first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
+    drifted = set()
+    for values, indices in ranks:
+        for name, value in values.items():
+            first = first_copies.setdefault((name, indices[name]), value)
+            if value != first:
+                drifted.add(name)
+    return drifted
+
+
+def _origin() -> str | None:
+    """Returns what identifies this submission and its size, if there is a submission.
+
+    The size counts, because a requeue with another size may rightly derive other settings from it.
+    """
+    submission = os.environ.get(env.SUBMISSION)
+    if not submission:
+        return None
     info = RankInfo.from_environ()
-    return submission and f"{submission} {info.replicas}x{info.ranks}"
+    return f"{submission} {info.replicas}x{info.ranks}"
 
 
 def _shard_index(tensor: torch.Tensor) -> tuple[int, ...]:

@@ -102,7 +102,8 @@ def _on_command(command: Mapping[str, Any]) -> None:
     if command.get("to_storage"):
         keeper_request.forget_lasting_keeper()
     with _command_lock:
-        write_now(then=_send_deferred_signal if command.get("signal") else _before_stop)
+        callbacks = _send_deferred_signal if command.get("signal") else _before_stop
+        write_now(then=callbacks)
 
 
 def _write_in_background() -> None:
@@ -148,10 +149,14 @@ def _write() -> JitResult:
     result: JitResult = {"step": None, "bytes": 0, "error": "", "seconds": 0.0}
     for writer in list(_writers):
         try:
-            if written := writer(tick, stop):
-                result |= {"step": written[0], "bytes": result["bytes"] + written[1]}
+            written = writer(tick, stop)
+            if written:
+                step, size = written
+                result["step"] = step
+                result["bytes"] += size
         except Exception as error:
-            result["error"] = (str(error) if isinstance(error, (OSError, ValueError)) else describe(error))[:500]
+            message = str(error) if isinstance(error, (OSError, ValueError)) else describe(error)
+            result["error"] = message[:500]
             print(f"slurm-ft: this rank wrote no just-in-time checkpoint: {result['error']}", file=sys.stderr)
     return result | {"seconds": time.monotonic() - started}
 

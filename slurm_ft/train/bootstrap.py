@@ -210,14 +210,14 @@ def main(draws: int = 0) -> None:
     channel = progress.channel()
     command = sys.argv[1:]
     if channel is not None:
-        identity = ""
+        identity = None
         importlib.import_module("slurm_ft.train.runtime.attachment").begin(wrapped)
         importlib.import_module("slurm_ft.train.hooks").install(channel)
         with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
             importlib.import_module("slurm_ft.util.storage").protect_output()
             identity = importlib.import_module("slurm_ft.train.world.start").install(command)
         if os.environ.get("SLURM_FT_PRESET"):
-            command = importlib.import_module("slurm_ft.optional").apply_preset(command, identity)
+            command = importlib.import_module("slurm_ft.optional").apply_preset(command, identity or "")
     sys.excepthook = _excepthook
     if preload is not None:
         preload.trace()

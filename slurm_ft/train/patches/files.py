@@ -21,8 +21,8 @@ from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.wrapping import replace, wrap
 
-Substitute = Callable[[Any], str]
-"""Returns the file to use in place of a path, or ''."""
+Substitute = Callable[[Any], "str | None"]
+"""Returns the file to use in place of a path, if any."""
 
 
 class _Open:
@@ -123,9 +123,13 @@ class _DeletedModules(importlib.abc.MetaPathFinder):
             for file in (f"{stem}/__init__.py", f"{stem}.py"):
                 if self._substitute(file):
                     return importlib.util.spec_from_file_location(fullname, file)
-        portions = [stem for stem in stems if os.path.isdir(self._substitute(stem))]
+        portions = [stem for stem in stems if self._is_deleted_directory(stem)]
         if not portions or PathFinder.find_spec(fullname, path):
             return None
         namespace = ModuleSpec(fullname, None, is_package=True)
         namespace.submodule_search_locations = portions
         return namespace
+
+    def _is_deleted_directory(self, path: str) -> bool:
+        substitute = self._substitute(path)
+        return substitute is not None and os.path.isdir(substitute)

@@ -120,12 +120,18 @@ def recognize(new: Identity, known: Sequence[Known]) -> Match:
     possible = [each for each in waiting if _could_be(each, new)]
     if len(waiting) == 1 and possible:
         (only,) = waiting
-        # With the others of its kind behind it, this attempt has come back to the interrupted training.
-        if not only.is_over or (len(alike) == 1 and not _may_be_skipped(only, new)):
-            return Match(only.key, rule="row 5: it has finished" if only.is_over else "row 4: it was interrupted")
-    if meant := _meant_by_later_job(new, named, known):
-        return Match(meant.key, rule=f"row {6 if named else 7}: a later job continues it")
-    is_ambiguous = possible or (len(waiting) > 1 and not all(each.is_over for each in waiting))
+        if not only.is_over:
+            # With the others of its kind behind it, this attempt has come back to the interrupted training.
+            return Match(only.key, rule="row 4: it was interrupted")
+        if len(alike) == 1 and not _may_be_skipped(only, new):
+            return Match(only.key, rule="row 5: it has finished")
+    meant = _meant_by_later_job(new, named, known)
+    if meant is not None:
+        row = 6 if named else 7
+        return Match(meant.key, rule=f"row {row}: a later job continues it")
+    has_interrupted = any(not each.is_over for each in waiting)
+    is_among_several = len(waiting) > 1 and has_interrupted
+    is_ambiguous = possible or is_among_several
     if is_ambiguous:
         rule = "row 2: several are alike" if len(alike) > 1 else "row 5: the finished one may have been skipped"
         return Match(in_doubt=[each.key for each in waiting], rule=rule)
@@ -138,11 +144,15 @@ def recognize(new: Identity, known: Sequence[Known]) -> Match:
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """Describes the settings or data that differ. Only what both sides know is compared."""
-    return [
-        f"{name} has changed" if value.startswith("#") else f"{name} was {before[name]} and is {value}"
-        for name, value in now.items()
-        if before.get(name, value) != value
-    ]
+    descriptions = []
+    for name, value in now.items():
+        if name not in before or before[name] == value:
+            continue
+        if value.startswith("#"):  # a digest would tell the user nothing
+            descriptions.append(f"{name} has changed")
+        else:
+            descriptions.append(f"{name} was {before[name]} and is {value}")
+    return descriptions
 
 
 def is_longer(new: Identity, old: Identity) -> bool:
@@ -158,7 +168,8 @@ def is_longer(new: Identity, old: Identity) -> bool:
 
 def _has_same_settings(known: Known, new: Identity) -> bool:
     ignored = LENGTHS if known.is_resubmitted else ()
-    return not changes(known.identity.settings, {k: v for k, v in new.settings.items() if k not in ignored})
+    compared = {name: value for name, value in new.settings.items() if name not in ignored}
+    return not changes(known.identity.settings, compared)
 
 
 def _tell_apart(new: Identity, alike: list[Known]) -> list[Known]:
@@ -174,11 +185,15 @@ def _tell_apart(new: Identity, alike: list[Known]) -> list[Known]:
         lambda each: each.identity.stage == new.stage,
         lambda each: new.has_loaded and new.weights in (each.identity.weights, *each.saved_weights),
     ]
-    for has_feature in features:  # any of them may be new in each attempt, and then says nothing
-        alike = list(filter(has_feature, alike)) or alike
+    for has_feature in features:
+        matching = [each for each in alike if has_feature(each)]
+        if matching:  # any feature may be new in each attempt, and then says nothing
+            alike = matching
     # Trainings with different initial weights continue one sequence of random numbers, which may also split the data.
     is_data_chosen = len({each.identity.weights for each in alike}) == 1
-    return [each for each in alike if not (is_data_chosen and changes(each.identity.data, new.data))]
+    if not is_data_chosen:
+        return alike
+    return [each for each in alike if not changes(each.identity.data, new.data)]
 
 
 def _could_be(known: Known, new: Identity) -> bool:
@@ -190,10 +205,12 @@ def _could_be(known: Known, new: Identity) -> bool:
     old = known.identity
     if changes(old.data, new.data):
         return False
+    is_extended = known.is_resubmitted and is_longer(new, old)
+    if not known.is_over or is_extended:
+        return True
     has_same_weights = new.has_loaded or old.weights == new.weights
     has_same_ids = old.ids in (None, new.ids)
-    is_extended = known.is_resubmitted and is_longer(new, old)
-    return not known.is_over or is_extended or (old.inputs == new.inputs and has_same_weights and has_same_ids)
+    return old.inputs == new.inputs and has_same_weights and has_same_ids
 
 
 def _may_be_skipped(known: Known, new: Identity) -> bool:
@@ -202,29 +219,45 @@ def _may_be_skipped(known: Known, new: Identity) -> bool:
 
 def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[Known]) -> Known | None:
     """Returns the training that a resubmission or a chain's next job continues despite changes (rows 6 and 7)."""
-    left = [each for each in named or known if not each.is_claimed]
-    if len(left) != 1 or not (left[0].is_resubmitted or _has_other_job_id(left[0].identity, new)):
+    candidates = named if named else known
+    left = [each for each in candidates if not each.is_claimed]
+    if len(left) != 1:
         return None
     (only,) = left
-    old = only.identity
-    if _is_next_trial(new, only):
+    is_later_job = only.is_resubmitted or _has_other_job_id(only.identity, new)
+    if not is_later_job or _is_next_trial(new, only):
         return None
-    if not named:
-        is_related = old.inputs == new.inputs or _has_same_settings(only, new)
-        return only if len(known) == 1 and is_related and not only.is_over else None
-    if _changes_swept_setting(new, old, named):
-        return None
-    is_meant = len(named) == 1 and (only.is_meant or is_longer(new, old))
-    return only if is_meant or not only.is_over else None
+    is_continued = _continues_namesake(new, only, named) if named else _continues_renamed(new, only, known)
+    return only if is_continued else None
+
+
+def _continues_namesake(new: Identity, only: Known, named: Sequence[Known]) -> bool:
+    """Returns whether row 6 applies. `only` is the one training of this name that is left."""
+    if _changes_swept_setting(new, only.identity, named):
+        return False
+    is_meant = len(named) == 1 and (only.is_meant or is_longer(new, only.identity))
+    return is_meant or not only.is_over
+
+
+def _continues_renamed(new: Identity, only: Known, known: Sequence[Known]) -> bool:
+    """Returns whether row 7 applies. `only` is the one training that is left, and has another name."""
+    if len(known) > 1 or only.is_over:
+        return False
+    return only.identity.inputs == new.inputs or _has_same_settings(only, new)
 
 
 def _is_next_trial(new: Identity, known: Known) -> bool:
+    """Returns whether the script itself has chosen other settings than those of an interrupted training."""
+    if known.is_over or not known.is_unedited:
+        return False
     old = known.identity
-    is_given_the_same = known.is_unedited and old.inputs == new.inputs and old.ranks == new.ranks > 0
-    return is_given_the_same and not known.is_over and not _has_same_settings(known, new)
+    has_same_ranks = new.ranks > 0 and old.ranks == new.ranks
+    is_given_the_same = has_same_ranks and old.inputs == new.inputs
+    return is_given_the_same and not _has_same_settings(known, new)
 
 
 def _has_other_job_id(old: Identity, new: Identity) -> bool:
+    """Returns whether the two differ only in that each name has the ID of its own job."""
     is_renamed = old.name != new.name and not set(old.aliases).isdisjoint(new.aliases)
     return is_renamed and not changes(old.settings | old.data, new.settings | new.data)
 

@@ -54,6 +54,7 @@ class Locations:
 
     def __init__(self, environ: Mapping[str, str], script: str = "") -> None:
         workdir = os.path.join(environ[env.WORKDIR], "")
+        self._workdir = workdir
         private = [os.path.dirname(environ[env.PINNED]), *filter(None, map(environ.get, CACHE_VARIABLES))]
         folders = [os.path.join(os.path.abspath(folder), "") for folder in private]
         self._excluded = tuple(each for each in (*folders, *ENVIRONMENT, *NODE_STATE) if not workdir.startswith(each))
@@ -74,16 +75,28 @@ class Locations:
         """Returns whether an absolute path is one of the user's own files. It looks only at the name."""
         if is_installed(path) or path.startswith(self._excluded) or self._is_record(path):
             return False
-        project = max((each for each in self._projects if path.startswith(each)), key=len, default="")
-        relative = os.path.relpath(path, project or self._projects[-1])
-        # Hidden files hold caches and credentials, which must stay current.
-        is_hidden = any(part.startswith(".") and not part.startswith(("..", ".env")) for part in relative.split("/"))
-        is_shared = path.startswith(SYSTEM) or CACHE_FOLDER.search(relative) or _is_in_target_directory(path)
-        return not is_hidden and bool(project or not is_shared)
+        projects = [each for each in self._projects if path.startswith(each)]
+        if projects:
+            innermost = max(projects, key=len)
+            return not _is_hidden(os.path.relpath(path, innermost))
+        relative = os.path.relpath(path, self._workdir)
+        return not _is_hidden(relative) and not _is_shared(path, relative)
 
     def _is_record(self, path: str) -> bool:
         """Returns whether this may be one of slurm-ft's files, such as saved.json. No rank sees the head write it."""
         return path.startswith(self._run_folders) and not path.endswith(USER_SUFFIXES)
+
+
+def _is_hidden(relative_path: str) -> bool:
+    """Returns whether a path has a hidden part. Such files hold caches and credentials, which must stay current."""
+    return any(part.startswith(".") and not part.startswith(("..", ".env")) for part in relative_path.split("/"))
+
+
+def _is_shared(path: str, relative_path: str) -> bool:
+    """Returns whether a file outside the project belongs to the system, to a cache or to an installed package."""
+    if path.startswith(SYSTEM) or CACHE_FOLDER.search(relative_path):
+        return True
+    return _is_in_target_directory(path)
 
 
 def _is_in_target_directory(path: str) -> bool:

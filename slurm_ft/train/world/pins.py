@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import math
 import os
@@ -59,7 +60,9 @@ class Read(NamedTuple):
 
         A link such as `latest` that now leads elsewhere means another file, and not an edit.
         """
-        return self.is_pinned and (not self.target or self.target == os.path.realpath(self.path))
+        if not self.is_pinned:
+            return False
+        return not self.target or self.target == os.path.realpath(self.path)
 
 
 def stamp_of(path: str) -> list[int]:
@@ -157,12 +160,9 @@ class Pins:
 
     def earlier_reads(self) -> dict[str, Read]:
         """Returns what other attempts have read, by path. A file stays pinned only if every read has left it so."""
-        lists = sorted(self._lists.glob("*"))
-        # Earlier releases have only the copies, and a file `first.<replica>`.
-        unlisted = _files_below(self._copies) if any(self._lists.parent.glob("first.*")) else ()
-        paths = (copy[len(self._copies) :] for copy in unlisted)
-        reads = {path: Read(path, [0, 0], is_pinned=True, times=MAX_READS) for path in paths}
-        for line in (line for file in lists if not file.name.startswith(self._attempt) for line in read_lines(file)):
+        lists = [file for file in sorted(self._lists.glob("*")) if not file.name.startswith(self._attempt)]
+        reads = self._reads_of_earlier_release()
+        for line in itertools.chain.from_iterable(map(read_lines, lists)):
             read = Read(**line)
             first = reads.get(read.path, read)
             if not first.times:  # only the command line has named it so far
@@ -173,11 +173,23 @@ class Pins:
             reads[read.path] = read._replace(is_pinned=is_pinned, times=max(first.times, read.times))
         return reads
 
+    def _reads_of_earlier_release(self) -> dict[str, Read]:
+        """Returns a read for each copy, if an earlier release has left them. It has only a file `first.<replica>`."""
+        if not any(self._lists.parent.glob("first.*")):
+            return {}
+        paths = [copy[len(self._copies) :] for copy in _files_below(self._copies)]
+        return {path: Read(path, [0, 0], is_pinned=True, times=MAX_READS) for path in paths}
+
     def describe_changes(self, reads: Iterable[Read]) -> dict[str, str]:
         """Returns a warning, by key, for each file without a copy that somebody other than the run has changed."""
-        changed = (read.path for read in reads if read.stamp and self.has_changed(read) and not read.has_copy)
         consequence = "it is not pinned, so this restart reads it as it is now"
-        return {f"changed {path}": f"{path} has changed since the first attempt: {consequence}" for path in changed}
+        warnings = {}
+        for read in reads:
+            if not read.stamp:  # it is meant to change
+                continue
+            if self.has_changed(read) and not read.has_copy:
+                warnings[f"changed {read.path}"] = f"{read.path} has changed since the first attempt: {consequence}"
+        return warnings
 
     def has_changed(self, read: Read) -> bool:
         """Returns whether somebody other than the run has changed or deleted the file. Most calls cost one stat()."""
@@ -186,7 +198,9 @@ class Pins:
             return False
         is_local_to_node = stamp and not is_module(read.path) and not self.is_recent(read.path)
         is_same = read.is_pinned and read_file(self.copy_path(read.path)) == read_file(read.path, MAX_COPY_BYTES)
-        return not (is_local_to_node or is_same or self.is_written(read.path))
+        if is_local_to_node or is_same:
+            return False
+        return not self.is_written(read.path)
 
     # What the whole run has done to a file
 
@@ -199,9 +213,11 @@ class Pins:
             self._written.add(name)
 
     def is_written(self, path: str) -> bool:
+        """Returns whether the run has written a file or a directory above it, or a batch script has generated it."""
         names = {Path(path), Path(os.path.realpath(path))}
         places = names.union(*(name.parents for name in names))
-        return any(os.path.exists(self._marker("written", str(each))) for each in places) or self._is_generated(path)
+        has_marker = any(os.path.exists(self._marker("written", str(each))) for each in places)
+        return has_marker or self._is_generated(path)
 
     def _is_generated(self, path: str) -> bool:
         """Returns whether a later job's batch script has written a file, such as a list of that job's hosts."""
@@ -210,7 +226,8 @@ class Pins:
         modified = os.stat(path).st_mtime
         for file in _files_below(os.path.join(self._root, "prologues")):
             with contextlib.suppress(ValueError):
-                if 0 <= os.stat(file).st_mtime - modified <= float(read_file(file) or b""):
+                before_end = os.stat(file).st_mtime - modified  # seconds before the end of that job's script
+                if 0 <= before_end <= float(read_file(file) or b""):
                     return True
         return False
 
@@ -240,8 +257,11 @@ def check_command(command: Sequence[str], environ: Mapping[str, str]) -> dict[st
     """
     pins = Pins(environ, "command")
     reads = pins.earlier_reads()
-    for word in () if reads else " ".join(command).split():
+    if reads:
+        return pins.describe_changes(reads.values())
+    for word in " ".join(command).split():
         path = os.path.abspath(os.path.join(environ[env.WORKDIR], word.strip("'\";")))
-        if not is_module(path) and (path.endswith(SHELL_SUFFIXES) or word in command[:2]):
+        may_be_shell_script = path.endswith(SHELL_SUFFIXES) or word in command[:2]
+        if may_be_shell_script and not is_module(path):
             pins.add(Read(path, stamp_of(path)))
-    return pins.describe_changes(reads.values())
+    return {}

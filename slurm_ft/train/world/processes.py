@@ -99,7 +99,10 @@ class ProcessLog:
 
     def predecessor(self) -> Process | None:
         """Returns this process in the last attempt that ran it."""
-        return next((process for process in reversed(self.earlier) if process.identity == self.this.identity), None)
+        for process in reversed(self.earlier):
+            if process.identity == self.this.identity:
+                return process
+        return None
 
     def mark(self, mark: str) -> None:
         """Records an observation. A failure costs only the next attempt's seeds, so it does not end the training."""
@@ -120,6 +123,7 @@ class ProcessLog:
             os.close(descriptor)
 
     def _read_until_this(self) -> Iterator[Process]:
+        """Yields the processes in the log that have started before this one."""
         processes: dict[str, Process] = {}
         for line in retry(read_shared, self._path, timeout=STORAGE_TIMEOUT).splitlines():
             with contextlib.suppress(ValueError, KeyError, TypeError):  # a damaged record
@@ -139,8 +143,9 @@ class ProcessLog:
         """Returns this process's identity. `siblings` have started before it in this attempt."""
         this = self.this
         taken = {other.identity for other in siblings}
-        if recognized := recognize(this.given, list(self._known(taken))).key:
-            return recognized
+        match = recognize(this.given, list(self._known(taken)))
+        if match.key:
+            return match.key
         # Nothing of this may differ between the ranks.
         repeats = sum((other.program, other.arguments) == (this.program, this.arguments) for other in siblings)
         identity = digest(this.program, this.arguments, repeats)
@@ -148,6 +153,7 @@ class ProcessLog:
         return digest(identity, this.attempt, this.submission) if is_used else identity
 
     def _known(self, taken: set[str]) -> Iterator[Known]:
+        """Yields the earlier processes of this program. Those with a `taken` identity have run in this attempt."""
         first: dict[tuple[str, str], Process] = {}  # in each submission, before a wrapper has added arguments
         latest: dict[str, Process] = {}
         for process in self.earlier:

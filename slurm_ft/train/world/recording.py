@@ -82,14 +82,21 @@ class ReadRecorder:
         """
         for module in list(sys.modules.values()):  # the zygote may have imported a checkout of a framework
             file = vars(module).get("__file__") if isinstance(module, type(sys)) else None
-            if isinstance(file, str) and is_module(file) and self._locations.is_own(file):
+            if not isinstance(file, str) or not is_module(file):
+                continue
+            if self._locations.is_own(file):
                 self._before_read(file, is_raw=False)
                 self._pins.note_preloaded(file)
-        for path in (os.path.abspath(word.rpartition("=")[2]) for word in command):
-            # Compiled code may read it. If Python does, that record takes precedence.
-            if is_config(path) and path not in self._earlier and self._locations.is_own(path):
-                self._pins.add(Read(path, stamp_of(path), times=0))
+        self._note_named_configs(command)
         observer.before_read.subscribe(self._before_read)
+
+    def _note_named_configs(self, command: Sequence[str]) -> None:
+        """Records the config files in `command`, which compiled code may read. A read by Python takes precedence."""
+        for word in command:
+            path = os.path.abspath(word.rpartition("=")[2])
+            is_new_config = is_config(path) and path not in self._earlier
+            if is_new_config and self._locations.is_own(path):
+                self._pins.add(Read(path, stamp_of(path), times=0))
 
     def _before_read(self, file: str, is_raw: bool) -> None:
         if is_paused() or os.getpid() != self._pid:
@@ -99,7 +106,9 @@ class ReadRecorder:
         if phase.has_started and not is_module(file):
             return
         path = os.path.abspath(file)
-        if path not in self._earlier and self._is_within_limits(path) and self._locations.is_own(path):
+        if path in self._earlier or not self._is_within_limits(path):
+            return
+        if self._locations.is_own(path):
             with _recording():
                 self._record(path, is_raw)
 
@@ -110,6 +119,7 @@ class ReadRecorder:
         return not is_data_set and sum(self._directories.values()) < MAX_FILES
 
     def _record(self, path: str, is_raw: bool) -> None:
+        """Pins a file at its first read, and counts the further reads of a pinned config file."""
         known = self.reads.get(path)
         if known is None:
             read = self._pin_on_first_read(path, is_raw)
@@ -132,14 +142,20 @@ class ReadRecorder:
         if not is_code:
             self._directories[os.path.dirname(path)] += 1
         stamp = stamp_of(path)
-        # A recent file is an output of the run, or a config that a wrapper generates for each attempt.
-        if not stamp or (self._pins.is_recent(path) and not (is_code and self._locations.is_in_project(path))):
+        if not stamp:
             return Read(path, [])
-        can_be_pinned = (is_code or is_config(path)) and not is_raw
-        content = read_file(path, MAX_COPY_BYTES) if can_be_pinned else None
+        is_project_code = is_code and self._locations.is_in_project(path)
+        if self._pins.is_recent(path) and not is_project_code:
+            # It is an output of the run, or a config that a wrapper generates for each attempt.
+            return Read(path, [])
+        is_pinnable_kind = is_code or is_config(path)
+        content = None
+        if is_pinnable_kind and not is_raw:
+            content = read_file(path, MAX_COPY_BYTES)
         if content is not None:
             self._pins.add_copy(path, content)
-        return Read(path, stamp, is_pinned=content is not None, target="" if is_code else os.path.realpath(path))
+        target = "" if is_code else os.path.realpath(path)
+        return Read(path, stamp, is_pinned=content is not None, target=target)
 
 
 def record_writes(pins: Pins, locations: Locations, recorded: Container[str]) -> None:

@@ -26,6 +26,8 @@ from slurm_ft.util.coherence import current_stat
 
 
 class Replayer:
+    """Redirects this process's reads to the copies, given the `reads` of earlier attempts."""
+
     def __init__(self, pins: Pins, locations: Locations, reads: Mapping[str, Read]) -> None:
         self._pins = pins
         self._locations = locations
@@ -49,14 +51,16 @@ class Replayer:
         if read is None:
             return False
         is_repeated_read = not phase.has_started and self._counts[path] < read.times
-        return (self._locations.is_code(path) or is_repeated_read) and self._pins.has_changed(read) and read.has_copy
+        if not self._locations.is_code(path) and not is_repeated_read:
+            return False
+        return self._pins.has_changed(read) and read.has_copy
 
-    def _copy_to_read(self, file: Any) -> str:
-        """Counts a read of `file`, and returns the copy to read in its place, or ''."""
+    def _copy_to_read(self, file: Any) -> str | None:
+        """Counts a read of `file`, and returns the copy to read in its place, if any."""
         if recording.is_paused() or not observer.is_path(file):
-            return ""
+            return None
         if os.path.basename(os.fsdecode(file)) not in self._names:  # the quick test, since every open() comes here
-            return ""
+            return None
         path = os.path.abspath(os.fsdecode(file))
         with recording.paused():
             if path in self._pinned:  # the program's open() would see an edit that a cached stamp hides
@@ -66,22 +70,25 @@ class Replayer:
         self._counts[path] += 1
         if not gets_copy:
             self._outdated.discard(path)
-            return ""
+            return None
         self._outdated.add(path)
         what = "has been deleted" if path in self._deleted else "has changed"
         hint = "submit the run again to pick up edits"
         warn(f"pinned {path}", f"{path} {what}: this restart uses it as the first attempt read it; {hint}")
         return self._pins.copy_path(path)
 
-    def _copy_of_deleted(self, file: Any) -> str:
-        """Returns the copy of a deleted file or directory, or ''."""
+    def _copy_of_deleted(self, file: Any) -> str | None:
+        """Returns the copy of a deleted file or directory, if it gets one."""
         if recording.is_paused():
-            return ""
+            return None
         with recording.paused(), contextlib.suppress(OSError, ValueError):
             path = os.path.abspath(os.fsdecode(file))
-            if path in self._deleted and (path not in self._pinned or self._gets_copy(path)):
+            if path not in self._deleted:
+                return None
+            is_directory = path not in self._pinned
+            if is_directory or self._gets_copy(path):
                 return self._pins.copy_path(path)
-        return ""
+        return None
 
     def _before_overwrite(self, file: str) -> None:
         """Backs up an edited file that the program is about to overwrite after reading its copy, and warns.

@@ -19,7 +19,8 @@ Files = dict[str, str | list[int]]
 def describe_files(pinned: Path) -> Files:
     """Returns what the processes of a submission have read, apart from the run's own outputs. Raises OSError."""
     files: Files = {}
-    for process in {reads.parent.name for pattern in ("*/reads", "*/copies") for reads in pinned.glob(pattern)}:
+    folders = [*pinned.glob("*/reads"), *pinned.glob("*/copies")]
+    for process in {folder.parent.name for folder in folders}:
         pins = Pins({env.PINNED: str(pinned), env.REPLICA: "", env.ATTEMPT: ""}, process)
         for path, read in pins.earlier_reads().items():
             if read.is_pinned and not pins.is_written(path):
@@ -30,7 +31,13 @@ def describe_files(pinned: Path) -> Files:
 
 
 def changed_files(files: Mapping[str, str | list[int]]) -> list[str]:
-    return sorted(path for path, old in files.items() if old != (_digest if isinstance(old, str) else stamp_of)(path))
+    """Returns the paths of the files that no longer match the result of `describe_files`."""
+    changed = []
+    for path, before in files.items():
+        now = _digest(path) if isinstance(before, str) else stamp_of(path)
+        if now != before:
+            changed.append(path)
+    return sorted(changed)
 
 
 def are_unchanged(pinned: Path) -> bool:

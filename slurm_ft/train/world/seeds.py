@@ -140,15 +140,24 @@ def _is_repeatable(predecessor: Process, earlier: Sequence[Process]) -> bool:
 
 
 def _is_protected(process: Process) -> bool:
-    return RESTORED in process.marks or (EXPECTED in process.marks and UPDATED not in process.marks)
+    """Returns whether slurm-ft restores a process's state, or is expected to once it trains."""
+    if RESTORED in process.marks:
+        return True
+    return EXPECTED in process.marks and UPDATED not in process.marks
 
 
 def _observe(log: ProcessLog, command: Sequence[str]) -> None:
+    """Marks this process when it trains, and if it uses an interface through which slurm-ft restores the state."""
     phase.first_update.subscribe(lambda: log.mark(UPDATED))
     source = read_script(command[0])
-    if USES_KEEP.search(source) or (automatic.enabled() and USES_FRAMEWORK.search(source)):
+    uses_keep = USES_KEEP.search(source) is not None
+    if uses_keep:
         log.mark(EXPECTED)
-    for name in FRAMEWORKS if automatic.enabled() else ():
+    if not automatic.enabled():
+        return
+    if not uses_keep and USES_FRAMEWORK.search(source):
+        log.mark(EXPECTED)
+    for name in FRAMEWORKS:
         after_import(name, lambda module: log.mark(EXPECTED))
 
 

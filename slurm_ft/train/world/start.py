@@ -27,13 +27,13 @@ replay_in_child({identity!r}, {script!r}, {has_started})
 """
 
 
-def install(command: Sequence[str]) -> str:
-    """Seeds this process, and pins or replays its files. Returns its identity, or ''.
+def install(command: Sequence[str]) -> str | None:
+    """Seeds this process, and pins or replays its files. Returns its identity, if it gets one.
 
     `command` is the Python command line, from the script, `-m` or `-c` on.
     """
     if not os.environ.get(env.SEED):  # no head has started this run
-        return ""
+        return None
     try:
         log = ProcessLog(command)
         ending.succeeded.subscribe(lambda: log.mark(FINISHED))
@@ -43,7 +43,7 @@ def install(command: Sequence[str]) -> str:
             _pin_files(log.this.identity, command)
     except OSError as error:
         warn("world", f"restarts may not get the seeds and files of the first attempt: {error}")
-        return ""
+        return None
     return log.this.identity
 
 
@@ -56,14 +56,17 @@ def _pin_files(identity: str, command: Sequence[str]) -> None:
     locations = Locations(os.environ, command[0])
     earlier = {} if os.environ[env.ATTEMPT] == "1" else retry(pins.earlier_reads, timeout=STORAGE_TIMEOUT)
     is_first_rank = os.environ.get("RANK") == "0"
-    for key, text in pins.describe_changes(earlier.values() if is_first_rank else ()).items():
-        warn(key, text)
+    if is_first_rank:
+        for key, text in pins.describe_changes(earlier.values()).items():
+            warn(key, text)
     if earlier:
         retry(Replayer, pins, locations, earlier, timeout=STORAGE_TIMEOUT).install()
         names = {"bootstrap": BOOTSTRAP, "identity": identity, "script": locations.script}
         run_in_spawned_children(lambda: IN_SPAWNED_CHILD.format(**names, has_started=phase.has_started))
     recorder = ReadRecorder(pins, locations, earlier)
-    if retry(pins.claim, timeout=STORAGE_TIMEOUT) or (is_first_rank and os.environ[env.REPLICA] == "0"):
+    has_started_it_first = retry(pins.claim, timeout=STORAGE_TIMEOUT)
+    is_first_of_run = is_first_rank and os.environ[env.REPLICA] == "0"
+    if has_started_it_first or is_first_of_run:
         recorder.install(command)
     record_writes(pins, locations, ChainMap(recorder.reads, earlier))
 

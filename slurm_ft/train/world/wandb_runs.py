@@ -60,7 +60,8 @@ def claim(settings: Any) -> str:
     digest = hashlib.sha256(volatile.mask(repr([sys.argv, settings])).encode(errors="replace")).hexdigest()
     known = {int(file.name): read_shared(file).decode() for file in folder.iterdir() if file.name.isdecimal()}
     earlier = sorted(number for number in known if known[number] == digest or len(known) == 1)
-    for number in itertools.chain(earlier, itertools.count(max(known, default=0) + 1)):
+    unused = itertools.count(max(known, default=0) + 1)
+    for number in itertools.chain(earlier, unused):  # takes the first that this attempt has not claimed
         with contextlib.suppress(FileExistsError):
             (folder / f"{number}.{os.environ[env.ATTEMPT]}").touch(private.FILE_MODE, exist_ok=False)
             break

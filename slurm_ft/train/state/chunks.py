@@ -48,14 +48,16 @@ def request_huge_pages(tensor: torch.Tensor) -> None:
 
     Only huge pages that lie wholly inside the tensor are requested, so it takes no more memory. The kernel may refuse.
     """
-    start = -(-tensor.data_ptr() // HUGE_PAGE) * HUGE_PAGE
+    start = -(-tensor.data_ptr() // HUGE_PAGE) * HUGE_PAGE  # rounded up
     end = (tensor.data_ptr() + tensor.nbytes) // HUGE_PAGE * HUGE_PAGE
     if tensor.device.type == "cpu" and start < end:
         ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), MADV_HUGEPAGE)
 
 
 def _region(tensor: torch.Tensor) -> TensorMemory:
-    kind = ("rocm" if torch.version.hip else "cuda") if on_gpu(tensor) else "cpu"
+    kind = "cpu"
+    if on_gpu(tensor):
+        kind = "rocm" if torch.version.hip else "cuda"
     return TensorMemory(tensor.data_ptr(), tensor.nbytes, kind, tensor.device.index or 0)
 
 
@@ -116,7 +118,8 @@ class ChunkedTensors:
 
     def flush(self, chunk: int) -> None:
         """Copies the staged parts of a received chunk to the GPU."""
-        if staged := self._parts(chunk)[1]:
+        _, staged = self._parts(chunk)
+        if staged:
             self._stage.copy([(on_device, on_host) for on_host, on_device in staged])
 
     @property

@@ -14,7 +14,6 @@ from __future__ import annotations
 import base64
 import functools
 import io
-import itertools
 import json
 import re
 from collections import OrderedDict
@@ -133,7 +132,10 @@ def encode(value: Any) -> bytes:
     if not constants:
         return text
     first, *rest = text.split(CONSTANT)
-    return b"".join([first, *itertools.chain.from_iterable(zip(constants, rest, strict=True))])
+    pieces = [first]
+    for constant, following in zip(constants, rest, strict=True):
+        pieces += constant, following
+    return b"".join(pieces)
 
 
 def decode(data: bytes) -> Any:
@@ -146,7 +148,9 @@ def _to_inline(value: Any, path: str) -> Any:
         return value
     if isinstance(value, torch.Tensor):
         flat = value.detach().cpu().contiguous()
-        raw = flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+        raw = b""
+        if flat.numel():
+            raw = flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy().tobytes()
         return {TAG: "inline", **_describe(flat), "v": base64.b64encode(raw).decode()}
     for container in (list, tuple, dict):
         if isinstance(value, container):
@@ -202,8 +206,11 @@ def _is_plain(value: Any) -> bool:
 
 def _is_writable(tensor: torch.Tensor) -> bool:
     """Returns whether raw bytes can be written directly into this tensor."""
-    plain = _is_plain(tensor) and not tensor.is_conj() and not tensor.is_neg()
-    return plain and tensor.is_contiguous() and (tensor.device.type == "cpu" or on_gpu(tensor))
+    if not _is_plain(tensor) or not tensor.is_contiguous():
+        return False
+    if tensor.is_conj() or tensor.is_neg():  # its values differ from its memory
+        return False
+    return tensor.device.type == "cpu" or on_gpu(tensor)
 
 
 def flatten(state: Any, omit: Iterable[torch.Tensor] = ()) -> tuple[Skeleton, list[torch.Tensor]]:
@@ -217,7 +224,9 @@ def flatten(state: Any, omit: Iterable[torch.Tensor] = ()) -> tuple[Skeleton, li
 
     def reference(tensor: torch.Tensor) -> Node:
         plain = tensor.detach()
-        tensors.append(plain if _is_writable(plain) else plain.cpu().resolve_conj().resolve_neg().contiguous())
+        if not _is_writable(plain):
+            plain = plain.cpu().resolve_conj().resolve_neg().contiguous()
+        tensors.append(plain)
         return {"n": len(tensors) - 1, **_describe(tensor)}
 
     def convert(value: Any, path: str) -> Node:
@@ -275,7 +284,8 @@ def _reuse_or_allocate(node: Node, own: Any) -> torch.Tensor:
     shape = tuple(node["shape"])
     if any(not isinstance(size, int) or size < 0 for size in shape):
         raise ValueError(f"a tensor has the shape {shape}")
-    if isinstance(own, torch.Tensor) and own.dtype == dtype and tuple(own.shape) == shape and _is_writable(own):
+    matches = isinstance(own, torch.Tensor) and own.dtype == dtype and tuple(own.shape) == shape
+    if matches and _is_writable(own):
         return own.detach()
     tensor = torch.empty(shape, dtype=dtype)
     request_huge_pages(tensor)

@@ -27,6 +27,8 @@ REREAD_SECONDS = 10.0
 
 
 class DataPosition:
+    """A rank's position in its data: the `epoch`, and how many batches it has `fetched` in that epoch."""
+
     def __init__(self) -> None:
         self.epoch = 0
         self.fetched = 0
@@ -54,7 +56,7 @@ class DataPosition:
         self.epoch = state.get("epoch", 0)
 
     def start_epoch(self, loaders: Sequence[Any], fetched: int = 0) -> None:
-        """Precedes `iter()` on the loaders."""
+        """Records what determines the order of an epoch. Call it before `iter()` on the loaders."""
         self._loaders = loaders
         self.fetched = fetched
         self._marks = []
@@ -113,21 +115,13 @@ class DataPosition:
         self.restored = {}
         marks = state["marks"]
 
-        def reset() -> None:
-            load_random_states(state["start"]["rng"])
-            data_loader.load_sampler_seeds(loaders, state["start"].get("seeds", ()))
-            for generator, saved in zip(data_loader.generators(loaders), state["start"]["generators"], strict=False):
-                generator.set_state(saved)
-            for loader, epoch in zip(loaders, state["start"]["epochs"], strict=True):
-                if epoch is not None:
-                    loader.set_epoch(epoch)
-
         def start_as_before() -> Iterator[Any]:
-            reset()
+            _reset_to_epoch_start(loaders, state["start"])
             return start()
 
-        if "loaders" in marks[0] and len(marks) > ahead:
-            reset()
+        has_loader_states = "loaders" in marks[0] and len(marks) > ahead
+        if has_loader_states:
+            _reset_to_epoch_start(loaders, state["start"])
             if "datasets.iterable_dataset" in sys.modules:  # many programs have a `datasets` of their own
                 patch_streaming_restart()
             with data_loader.fixed_order(loaders, start):
@@ -151,6 +145,17 @@ class DataPosition:
         return iterator
 
 
+def _reset_to_epoch_start(loaders: Sequence[Any], start: State) -> None:
+    """Restores what `start_epoch` has recorded, so that the loaders shuffle as before."""
+    load_random_states(start["rng"])
+    data_loader.load_sampler_seeds(loaders, start.get("seeds", ()))
+    for generator, saved in zip(data_loader.generators(loaders), start["generators"], strict=False):
+        generator.set_state(saved)
+    for loader, epoch in zip(loaders, start["epochs"], strict=True):
+        if epoch is not None:
+            loader.set_epoch(epoch)
+
+
 def is_stateful(loaders: Sequence[Any]) -> bool:
     return all(hasattr(data_loader.unwrap(loader), "load_state_dict") for loader in loaders)
 
@@ -172,10 +177,12 @@ def skip(
         sampler.skip = batches - 1  # the loop below must receive one batch to learn how many were dropped
     iterator = start()
     received = 0
-    while received + (sampler.dropped if sampler is not None else 0) < batches:
+    while True:
+        dropped = 0 if sampler is None else sampler.dropped
+        if received + dropped >= batches:
+            return iterator
         next(iterator, None)
         received += 1
-    return iterator
 
 
 class _SkippingSampler:
@@ -184,7 +191,8 @@ class _SkippingSampler:
     def __init__(self, inner: Any, seconds: float) -> None:
         self._inner = inner
         self._seconds = seconds
-        self.skip = self.dropped = 0
+        self.skip = 0
+        self.dropped = 0
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copy and pickle look for these before __init__ has run
@@ -221,4 +229,5 @@ def _tensors(value: Any) -> list[torch.Tensor]:
         value = [value[key] for key in sorted(value, key=str)]
     if isinstance(value, (list, tuple)):
         return [tensor for item in value[:8] for tensor in _tensors(item)]
-    return [value] if type(value) is torch.Tensor and tensor_bytes.is_plain(value) and not value.is_nested else []
+    is_readable = type(value) is torch.Tensor and tensor_bytes.is_plain(value) and not value.is_nested
+    return [value] if is_readable else []

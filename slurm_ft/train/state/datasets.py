@@ -36,7 +36,8 @@ def describe(dataset: Any, with_attributes: bool = True) -> dict[str, str]:
             return {}
         description = {"the number of training examples": str(len(dataset))}
         for name, rows in _samples(dataset, "", with_attributes, MAX_DEPTH):
-            description[f"the training data{name and f' ({name[1:]})'}"] = f"#{zlib.crc32(repr(rows).encode()):08x}"
+            key = f"the training data ({name[1:]})" if name else "the training data"
+            description[key] = f"#{zlib.crc32(repr(rows).encode()):08x}"
     except Exception as error:
         debug(f"the data set stays unverified: {error!r}")
         return {}
@@ -44,6 +45,7 @@ def describe(dataset: Any, with_attributes: bool = True) -> dict[str, str]:
 
 
 def _samples(data: Any, name: str, with_attributes: bool, depth: int) -> Iterator[tuple[str, Any]]:
+    """Yields samples of the rows of `data` and of its parts, each with a path that begins with `name`."""
     parts: dict[str, Any] = {}
     if _is_arrow(data):
         rows = data.with_format("arrow")[_spread(len(data), SAMPLED_ROWS)].to_pylist()
@@ -57,16 +59,28 @@ def _samples(data: Any, name: str, with_attributes: bool, depth: int) -> Iterato
         members = data.tensors if isinstance(data, TensorDataset) else data.datasets
         parts = {str(index): member for index, member in enumerate(members[:MAX_PARTS])}
     elif with_attributes and isinstance(data, Sized):
-        for key, value in getattr(data, "__dict__", {}).items():
-            has_rows = _is_array(value) or _is_arrow(value) or isinstance(value, (Subset, TensorDataset))
-            if has_rows and len(value) == len(data):
-                parts[key] = value
-    for key, part in parts.items() if depth else ():
+        parts = _attributes_with_rows(data)
+    if depth == 0:
+        return
+    for key, part in parts.items():
         yield from _samples(part, f"{name}.{key}", with_attributes, depth - 1)
 
 
+def _attributes_with_rows(data: Sized) -> dict[str, Any]:
+    """Returns the attributes of a data set that have one item for each example."""
+    attributes = {}
+    for key, value in getattr(data, "__dict__", {}).items():
+        has_rows = _is_array(value) or _is_arrow(value) or isinstance(value, (Subset, TensorDataset))
+        if has_rows and len(value) == len(data):
+            attributes[key] = value
+    return attributes
+
+
 def _spread(length: int, count: int) -> list[int]:
-    return sorted({index * (length - 1) // (count - 1) for index in range(count)}) if length else []
+    """Returns up to `count` evenly spaced indices below `length`."""
+    if not length:
+        return []
+    return sorted({index * (length - 1) // (count - 1) for index in range(count)})
 
 
 def _is_arrow(value: Any) -> bool:
@@ -74,13 +88,18 @@ def _is_arrow(value: Any) -> bool:
 
 
 def _is_array(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return True
     is_numeric = isinstance(value, (torch.Tensor, getattr(sys.modules.get("numpy"), "ndarray", ())))
-    return (is_numeric and bool(getattr(value, "ndim", 0))) or type(value) in (list, tuple)
+    return is_numeric and bool(getattr(value, "ndim", 0))
 
 
 def _plain(value: Any, depth: int) -> Any:
+    """Returns a short form of a row whose `repr` is the same in every process. Unknown types become None."""
     if isinstance(value, torch.Tensor):
-        return as_bytes(value.reshape(-1)[:SAMPLED_VALUES].cpu()).tolist() if is_plain(value) else None
+        if not is_plain(value):
+            return None
+        return as_bytes(value.reshape(-1)[:SAMPLED_VALUES].cpu()).tolist()
     if type(value).__module__ == "numpy":
         return _plain(value.flat[:SAMPLED_VALUES].tolist(), depth)
     if isinstance(value, (str, os.PathLike)):  # each job may stage the files in another directory

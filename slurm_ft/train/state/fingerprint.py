@@ -63,7 +63,10 @@ def of_rank(tensors: Mapping[str, torch.Tensor]) -> Fingerprint:
 
 
 def checksum(shard: torch.Tensor) -> int:
-    """Unlike a fingerprint, it depends on every bit. The device adds up rows of words, so little reaches the host."""
+    """Returns a checksum of a tensor that, unlike a fingerprint, depends on every bit.
+
+    The device adds up rows of words, so little reaches the host.
+    """
     data = as_bytes(shard)
     if data.storage_offset() % torch.int64.itemsize:
         data = data.clone()
@@ -73,7 +76,7 @@ def checksum(shard: torch.Tensor) -> int:
 
 
 def _is_freed(tensor: torch.Tensor) -> bool:
-    """Some programs offload a tensor by resizing its storage. Reading it then would crash the process."""
+    """Returns whether a program has offloaded a tensor by resizing its storage. Reading it would crash the process."""
     return bool(tensor.numel()) and not tensor.untyped_storage().nbytes()
 
 
@@ -101,22 +104,36 @@ def differences(saved: Fingerprint, loaded: Fingerprint) -> list[str]:
 
     Wrappers such as torch.compile change the names of a model's parameters, but not their number or order.
     """
-    weights = [[name for name in each if name.startswith("model.")] for each in (saved, loaded)]
-    is_renamed = len(weights[0]) == len(weights[1]) and set(weights[0]) != set(weights[1])
-    new_names = dict(zip(*weights, strict=True)) if is_renamed else {}
-    empty = [0] * 2 * len(PRECISIONS)
-    return [name for name, values in saved.items() if not _match(values, loaded.get(new_names.get(name, name), empty))]
+    saved_weights = [name for name in saved if name.startswith("model.")]
+    loaded_weights = [name for name in loaded if name.startswith("model.")]
+    new_names = {}
+    if len(saved_weights) == len(loaded_weights) and set(saved_weights) != set(loaded_weights):
+        new_names = dict(zip(saved_weights, loaded_weights, strict=True))
+    missing = [0] * 2 * len(PRECISIONS)
+    differing = []
+    for name, values in saved.items():
+        new_name = new_names.get(name, name)
+        if not _match(values, loaded.get(new_name, missing)):
+            differing.append(name)
+    return differing
 
 
 def _match(saved: list[int], loaded: list[int]) -> bool:
-    means = zip(saved[::2], saved[1::2], loaded[::2], loaded[1::2], strict=True)
-    equal = [
-        (count == 0) == (other_count == 0) and total * other_count == other_total * count
-        for total, count, other_total, other_count in means
-    ]
+    """Returns whether the fingerprints of two tensors have the same mean in bfloat16, or else in float16."""
+    if _have_same_mean(saved[:2], loaded[:2]):
+        return True
     # Values that are too small for float16, such as Adam's second moments, all round to zero there.
     underflows = saved[3] == 0
-    return equal[0] or (equal[1] and not underflows)
+    return not underflows and _have_same_mean(saved[2:], loaded[2:])
+
+
+def _have_same_mean(first: list[int], second: list[int]) -> bool:
+    """Compares two means, each given as a sum and a count, without dividing."""
+    total, count = first
+    other_total, other_count = second
+    if count == 0 or other_count == 0:
+        return count == other_count
+    return total * other_count == other_total * count
 
 
 def describe(names: list[str]) -> str:

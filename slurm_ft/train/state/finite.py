@@ -22,25 +22,43 @@ def finite_flags(state: Any, allow_inf: bool = False) -> list[torch.Tensor]:
     checks: dict[torch.device, list[torch.Tensor]] = {}
     for tensor in _tensors(state):
         values = extremes(tensor)
-        checks.setdefault(tensor.device, []).append(~values.isnan() if allow_inf else values.isfinite())
+        is_valid = ~values.isnan() if allow_inf else values.isfinite()
+        checks.setdefault(tensor.device, []).append(is_valid)
     return [torch.stack(results).all() for results in checks.values()]
 
 
 def extremes(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the minimum and maximum. They propagate NaN, and need no temporary of the tensor's size."""
-    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    return torch.stack(torch.aminmax(tensor.float() if tensor.element_size() == 1 else tensor))
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor)
+    if tensor.element_size() == 1:
+        tensor = tensor.float()
+    return torch.stack(torch.aminmax(tensor))
 
 
 def _tensors(state: Any) -> Iterator[torch.Tensor]:
-    if isinstance(state, Mapping | list | tuple):
-        for value in state.values() if isinstance(state, Mapping) else state:
+    """Yields this rank's floating-point values in a nested state, as dense and real tensors."""
+    if isinstance(state, Mapping):
+        for value in state.values():
+            yield from _tensors(value)
+    elif isinstance(state, list | tuple):
+        for value in state:
             yield from _tensors(value)
     elif hasattr(state, "local_shards"):  # FSDP1's ShardedTensor
         yield from _tensors([getattr(shard, "tensor", shard) for shard in state.local_shards()])
     elif isinstance(state, torch.Tensor):
-        tensor = (state.to_local() if hasattr(state, "to_local") else state).detach()
-        tensor = tensor.coalesce().values() if tensor.is_sparse else tensor
-        tensor = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-        if tensor.is_floating_point() and tensor.numel() and not tensor.is_meta:
+        tensor = _local_values(state)
+        has_values = tensor.numel() > 0 and not tensor.is_meta
+        if has_values and tensor.is_floating_point():
             yield tensor
+
+
+def _local_values(tensor: torch.Tensor) -> torch.Tensor:
+    if hasattr(tensor, "to_local"):
+        tensor = tensor.to_local()
+    tensor = tensor.detach()
+    if tensor.is_sparse:
+        tensor = tensor.coalesce().values()
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor.resolve_conj())
+    return tensor

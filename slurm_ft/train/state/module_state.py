@@ -66,7 +66,10 @@ class _AddedEntries:
         return {key: v for key, v in entries.items() if key not in standard and not key.endswith(EXTRA_STATE_KEY)}
 
     def exist(self) -> bool:
-        """Raises ValueError if some may be converted weights, whose loading could round the trained ones."""
+        """Returns whether there are such entries.
+
+        Raises ValueError if some may be converted weights, whose loading could round the trained ones.
+        """
         entries = self._module.state_dict()
         added = self._added(entries)
         present = {_address(entries[key]) for key in self._aliases(entries)}
@@ -80,18 +83,21 @@ class _AddedEntries:
         return self._added(self._module.state_dict())
 
     def load(self, added: State) -> None:
-        """Includes the module's current weights, because its code may expect them."""
+        """Loads the entries. It also passes the module its current weights, because its code may expect them."""
         entries = self._module.state_dict()
         for key in entries.keys() - self._aliases(entries):
             del entries[key]
         entries.update(added)
         has_option = "strict" in inspect.signature(self._module.load_state_dict).parameters
         takes_any = inspect.getfullargspec(self._module.load_state_dict).varkw is not None
-        self._module.load_state_dict(entries, **({"strict": False} if has_option or takes_any else {}))
+        if has_option or takes_any:
+            self._module.load_state_dict(entries, strict=False)
+        else:
+            self._module.load_state_dict(entries)
 
 
 def _address(tensor: torch.Tensor) -> int:
-    """Is equal for all views of a tensor."""
+    """Returns the address of a tensor's storage, which is equal for all its views."""
     return int(tensor.untyped_storage().data_ptr())
 
 
@@ -101,7 +107,7 @@ def _has_extra_state(module: torch.nn.Module) -> bool:
 
 
 def _adds_entries(module: torch.nn.Module) -> bool:
-    """Warns if it may add some that cannot be held."""
+    """Returns whether a module adds entries to its `state_dict()`. Warns if it may add some that cannot be held."""
     if state_dict_authors(module) <= CONVERTING_PACKAGES:
         return False
     why = "it is sharded"

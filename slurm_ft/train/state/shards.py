@@ -44,7 +44,9 @@ def module_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Returns the persistent buffers by name."""
     buffers: dict[str, torch.Tensor] = {}
     for prefix, inner in module.named_modules():
-        for name, buffer in inner.named_buffers(recurse=False) if has_own_buffers(inner) else ():
+        if not has_own_buffers(inner):
+            continue
+        for name, buffer in inner.named_buffers(recurse=False):
             if is_persistent_buffer(inner, name):
                 buffers[f"{prefix}.{name}" if prefix else name] = buffer
     return buffers
@@ -72,13 +74,14 @@ def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
     """Returns `own_state_dict` with local shards instead of DTensors."""
     own = own_state_dict(optimizer)
     parameters = dict(enumerate(parameters_of(optimizer)))
-    shardings = {
-        (number, key): (tuple(value.shape), shard_dims(value))
-        for number, entries in own["state"].items()
-        if isinstance(parameters.get(number), DTensor)
-        for key, value in entries.items()
-        if _has_own_sharding(value, parameters[number])
-    }
+    shardings = {}
+    for number, entries in own["state"].items():
+        parameter = parameters.get(number)
+        if not isinstance(parameter, DTensor):
+            continue
+        for key, value in entries.items():
+            if _has_own_sharding(value, parameter):
+                shardings[number, key] = tuple(value.shape), shard_dims(value)
     with torch.no_grad():
         state: State = map_tensors(local_shard, own)
     return state | {SHARDINGS: shardings}
@@ -109,7 +112,10 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None
 
 
 def _undo_casts(loaded: State, saved: State) -> None:
-    """torch casts a state to its parameter's dtype, which would round float32 moments of bfloat16 weights."""
+    """Gives the `loaded` tensors their saved dtypes back.
+
+    torch casts a state to its parameter's dtype, which would round float32 moments of bfloat16 weights.
+    """
     for key, value in saved.items():
         cast = loaded.get(key)
         if key == "step" or not isinstance(value, torch.Tensor) or not isinstance(cast, torch.Tensor):
@@ -144,7 +150,8 @@ def _from_shard(shard: torch.Tensor, parameter: DTensor, shape: Sequence[int], d
 
 def _as_sharded(value: Any, parameter: torch.Tensor) -> Any:
     """Wraps a shard of optimizer state in a DTensor with the placements of its parameter."""
-    if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor) or isinstance(value, DTensor):
+    is_plain_tensor = isinstance(value, torch.Tensor) and not isinstance(value, DTensor)
+    if not is_plain_tensor or not isinstance(parameter, DTensor):
         return value
     if value.shape != parameter.to_local().shape:  # a step counter, for example
         return value

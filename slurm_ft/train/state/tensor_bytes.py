@@ -43,7 +43,10 @@ def has_memory(tensor: torch.Tensor, view: torch.Tensor) -> bool:
 
 def spread(items: Sequence[Any]) -> Sequence[Any]:
     """Returns a few evenly spaced items."""
-    return items[:: max(1, len(items) // SAMPLED_TENSORS) | 1]  # an odd stride meets both weights and biases
+    stride = len(items) // SAMPLED_TENSORS
+    if stride % 2 == 0:  # an odd stride meets both weights and biases
+        stride += 1
+    return items[::stride]
 
 
 def sample_views(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -51,7 +54,10 @@ def sample_views(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     views = []
     for data in map(as_bytes, tensors):
         middle = (data.numel() - SAMPLED_BYTES) // 2
-        views += [data[:SAMPLED_BYTES], data[middle : middle + SAMPLED_BYTES]] if middle >= 0 else [data, data]
+        if middle >= 0:
+            views += [data[:SAMPLED_BYTES], data[middle : middle + SAMPLED_BYTES]]
+        else:
+            views += [data, data]
     return views
 
 

@@ -41,8 +41,7 @@ ORIGINAL = "tensor.original."
 
 
 def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
-    """Returns whether this parameter's step counter is on the CPU, as it is unless the optimizer is capturable or
-    fused."""
+    """Returns whether a parameter's step counter is on the CPU. It is, unless the optimizer is capturable or fused."""
     groups = [group for group in optimizer.param_groups if any(parameter is other for other in group["params"])]
     return not any(group.get("capturable") or group.get("fused") for group in groups)
 
@@ -150,8 +149,10 @@ class TrainingState:
         optimizer = self.optimizers[int(index)]
         parameter = parameters_of(optimizer)[int(number)]
         value = view
-        if to_device and not (key == "step" and counts_on_host(optimizer, parameter)):
-            value = view.to(local(parameter).device)
+        if to_device:
+            stays_on_host = key == "step" and counts_on_host(optimizer, parameter)
+            if not stays_on_host:
+                value = view.to(local(parameter).device)
         if entry.sharded and isinstance(parameter, DTensor):
             value = sharded_like(parameter, value)
         optimizer.state[parameter][key] = value
@@ -217,16 +218,11 @@ class TrainingState:
 
     def deferred_state(self) -> State:
         """Returns the optimizers' state other than tensors, and the framework's state."""
-        plain = [
-            [
-                [number, key, value]
-                for number, parameter in enumerate(parameters_of(optimizer))
-                for key, value in optimizer.state.get(parameter, {}).items()
-                if not isinstance(value, torch.Tensor)
-            ]
-            for optimizer in self.optimizers
-        ]
-        return {"plain": plain} | ({"framework": self.framework.state_dict()} if self.framework else {})
+        plain = [_values_without_tensors(optimizer) for optimizer in self.optimizers]
+        state: State = {"plain": plain}
+        if self.framework:
+            state["framework"] = self.framework.state_dict()
+        return state
 
     def load_deferred_state(self, state: State) -> None:
         for optimizer, plain in zip(self.optimizers, state["plain"], strict=True):
@@ -239,7 +235,9 @@ class TrainingState:
     def record(self) -> State:
         """Returns the state other than model and optimizer tensors: RNG states, hyperparameters and `extra`."""
         record = self._record() if self.framework is None else {"pickled": _pickled(self._record)}
-        return record | ({"modules": _pickled(self.module_state.values)} if self.module_state.names else {})
+        if self.module_state.names:
+            record["modules"] = _pickled(self.module_state.values)
+        return record
 
     def own_values(self) -> State:
         """Returns what may differ between the ranks, apart from buffers and `extra`. Checkpoints store these names."""
@@ -279,6 +277,16 @@ class TrainingState:
         self.load_extra_state(record["extra"])
         self.module_state.load(modules)
         self.load_own_values(record)
+
+
+def _values_without_tensors(optimizer: torch.optim.Optimizer) -> list[list[Any]]:
+    """Returns [parameter's number, key, value] for each value of an optimizer's state that is no tensor."""
+    values = []
+    for number, parameter in enumerate(parameters_of(optimizer)):
+        for key, value in optimizer.state.get(parameter, {}).items():
+            if not isinstance(value, torch.Tensor):
+                values.append([number, key, value])
+    return values
 
 
 def _pickled(read: Callable[[], State]) -> bytes:
@@ -325,7 +333,10 @@ def in_flight(sync: Any) -> bool:
 
 
 class ManagerPart:
-    """A Manager's counters and lineage. Without the lineage, a restored replica would heal from a peer needlessly."""
+    """A Manager's counters, and the ID of the quorum that has committed its state, which is stored as `lineage`.
+
+    Without that ID, a restored replica would heal from a peer needlessly.
+    """
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager

@@ -6,9 +6,12 @@ Each function here imports its part when it is called. Ranks import this module,
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
+import os
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from slurm_ft.errors import UsageError
 
 if TYPE_CHECKING:  # the core takes the types for its annotations from here
     from pathlib import Path
@@ -20,15 +23,15 @@ if TYPE_CHECKING:  # the core takes the types for its annotations from here
 
 
 class Part(NamedTuple):
-    """An optional part. `modules` are its modules and packages, relative to `slurm_ft`."""
+    """An optional part. `modules` are relative to `slurm_ft`, and the first is its main package."""
 
     description: str
     modules: tuple[str, ...]
 
     def is_present(self) -> bool:
         """Returns whether the part is installed. It does not import the part, and so hides no error in it."""
-        spec = importlib.util.find_spec(f"slurm_ft.{self.modules[0]}")
-        return spec is not None and spec.origin is not None  # a folder that has only __pycache__ has no origin
+        package = os.path.join(os.path.dirname(__file__), *self.modules[0].split("."))
+        return os.path.exists(os.path.join(package, "__init__.py"))
 
     def describe_absence(self) -> str:
         return f"this copy of slurm-ft lacks {self.description} (slurm_ft.{self.modules[0]})"
@@ -36,8 +39,6 @@ class Part(NamedTuple):
     def require(self) -> None:
         """Raises UsageError if the part is not installed."""
         if not self.is_present():
-            from slurm_ft.errors import UsageError  # imports click, which a rank should not wait for
-
             raise UsageError(self.describe_absence(), "reinstall slurm-ft from its wheel or its complete source")
 
 
@@ -88,8 +89,10 @@ def install_adapter(adapter: str, framework: ModuleType) -> None:
 
 
 def place_resume_marker() -> None:
-    """Shows a Trainer script that it can resume. Does nothing without the part: most imports of transformers are not
-    for Trainer."""
+    """Shows a Trainer script that there is something to resume.
+
+    Does nothing if the part is missing, because a program may import transformers without using Trainer.
+    """
     if SINGLE_REPLICA.is_present():
         from slurm_ft.train.single_replica.adapters import resume_marker
 

@@ -15,6 +15,7 @@ NEVER = ("torch", "jinja2", "submitit", "importlib.metadata", "urllib.request", 
         ("slurm_ft.controller.main", ("slurm_ft.observe.report", "slurm_ft.launch.kubernetes")),
         ("slurm_ft.cli.run", ("slurm_ft.submit.slurm_job", "slurm_ft.train.recovery.saver")),
         ("slurm_ft.train", ("slurm_ft.train.recovery.saver", "click")),
+        ("slurm_ft.train.hooks", ("slurm_ft.train.single_replica",)),
     ],
 )
 def test_optional_features_are_imported_on_use(module, unwanted):

@@ -79,9 +79,9 @@ class Run(WatchedRun):
         command = command or (PYTHON, str(self.program))
         return [SLURM_FT, "run", "--cluster", "local", f"--run-dir={self.paths.root}", *options, "--", *command]
 
-    def start(self, *options: str, command: Sequence[str] = ()) -> Run:
-        """Starts the run with `slurm-ft run`."""
-        return self._begin(self.argv(*options, command=command))
+    def start(self, *options: str, command: Sequence[str] = (), cli: Sequence[str] = (SLURM_FT,)) -> Run:
+        """Starts the run with `slurm-ft run`. `cli` takes the place of `slurm-ft`."""
+        return self._begin([*cli, *self.argv(*options, command=command)[1:]])
 
     def start_with(
         self, policy: Policy, replicas: int = 1, ranks: int = 1, command: Sequence[str] = (), keeper: str = "off"

@@ -50,14 +50,17 @@ class _Bucket:
     arrival: int = NEVER
 
     def is_complete(self, passes: int) -> bool:
-        """A bucket outside FSDP counts no gradients, and so is never known to be complete."""
+        """Returns whether all its gradients have arrived. That is never known outside FSDP, where none is counted."""
         return self.is_regular and self.count > 0 and self.count == self.expected.get(passes)
 
 
 class GradientAverager:
-    """`units` are the parameters that FSDP reduces together. Only those can start during a pass.
+    """Runs the all-reduces of a step's gradients.
+
+    `units` are the parameters that FSDP reduces together. Only those can start during a pass.
 
     Attributes:
+        parameters: The parameters whose gradients are averaged.
         own_norms: In an overlapped step, the norm of what this rank has added to each all-reduce.
         missed_a_gradient: Whether a gradient came after its bucket had started, so that the average is wrong.
     """
@@ -71,7 +74,7 @@ class GradientAverager:
     ) -> None:
         self._manager = manager
         self._device = device
-        self._parameters = parameters
+        self.parameters = parameters
         self._stream = SideStream(device)
         remaining = set(parameters)
         self._buckets: list[_Bucket] = []
@@ -104,7 +107,10 @@ class GradientAverager:
             bucket.arrival = NEVER
 
     def _on_gradient(self, bucket: _Bucket, parameter: torch.Tensor) -> None:
-        """FSDP calls it in autograd's thread, in the stream that has added the gradient to the parameter's shard."""
+        """Counts a gradient, and starts the buckets that are next in the order and complete.
+
+        FSDP calls it in autograd's thread, in the stream that has added the gradient to the parameter's shard.
+        """
         if not self._is_overlapped:
             return
         bucket.count += 1
@@ -138,8 +144,9 @@ class GradientAverager:
     def _average(self, pieces: Sequence[torch.Tensor]) -> None:
         wire_dtype = torch.promote_types(pieces[0].dtype, torch.float32)  # as FSDP reduces them
         is_ready_to_send = pieces[0].device == self._device and pieces[0].dtype == wire_dtype
-        if is_ready_to_send and (flat := _joined_in_place(pieces)) is not None:
-            self._all_reduce(flat)
+        joined = _joined_in_place(pieces) if is_ready_to_send else None
+        if joined is not None:
+            self._all_reduce(joined)
             return
         flat = self._scratch_for(sum(piece.numel() for piece in pieces), wire_dtype)
         copies = unflatten(flat, pieces)
@@ -153,7 +160,10 @@ class GradientAverager:
         self._manager.allreduce(flat).wait()
 
     def _scratch_for(self, elements: int, dtype: torch.dtype) -> torch.Tensor:
-        """The buckets share one buffer. One for each would stay allocated while the host is ahead of the GPU."""
+        """Returns a view of the buffer that all buckets share.
+
+        A buffer for each would stay allocated while the host is ahead of the GPU.
+        """
         size = elements * dtype.itemsize
         if self._scratch is None or len(self._scratch) < size:
             self._scratch = torch.empty(size, dtype=torch.uint8, device=self._device)
@@ -162,16 +172,16 @@ class GradientAverager:
     def scale(self, factor: float | torch.Tensor) -> None:
         """Multiplies the averaged gradients by a number, which may be on the device."""
         with torch.no_grad():
-            shards = [local_shard(parameter.grad) for parameter in self._parameters if parameter.grad is not None]
+            shards = [local_shard(parameter.grad) for parameter in self.parameters if parameter.grad is not None]
             multiply_all(shards, factor)
 
     def used(self) -> list[bool]:
         """Returns for each parameter whether this replica's passes have given it a gradient."""
-        return [parameter.grad is not None and parameter not in self._unused for parameter in self._parameters]
+        return [parameter.grad is not None and parameter not in self._unused for parameter in self.parameters]
 
     def drop_unused(self, users: Sequence[float]) -> None:
         """Removes the zero gradients of parameters without `users`, so that the optimizer skips them as usual."""
-        for parameter, count in zip(self._parameters, users, strict=True):
+        for parameter, count in zip(self.parameters, users, strict=True):
             if not count:
                 parameter.grad = None
 

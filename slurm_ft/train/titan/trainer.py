@@ -1,7 +1,7 @@
 """Runs torchtitan's trainer as one replica of a torchft training.
 
 It extends the stock trainer, because the one in torchtitan's torchft experiment ignores parts of the config, such as
-the chunked loss and the overrides. config.py prepares its config.
+the chunked loss and the overrides. The package config/ prepares its config.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry, send
-from slurm_ft.train.titan.constant_batch import ConstantBatchStep
+from slurm_ft.train.titan.constant_batch import ConstantBatch
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.finish_marker import is_finished
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
-from slurm_ft.train.titan.per_step import PerStep
+from slurm_ft.train.titan.per_step import OwnBatches, PerStep
 from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, TitanReplica
 from slurm_ft.train.titan.save_agreement import EarlySync, SaveProposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
@@ -118,8 +118,8 @@ class Trainer(TitanReplica):
         local = LocalStep(self, stock)
         if tolerance.semi_sync_method is not None:
             return local.train
-        step_class = ConstantBatchStep if tolerance.constant_batch else PerStep
-        return step_class(self, self.manager, local, lambda: self._kept_state.kept.begin()).train
+        workload = ConstantBatch if tolerance.constant_batch else OwnBatches
+        return PerStep(self, self.manager, local, lambda: self._kept_state.kept.begin(), workload).train
 
     def _log_metrics(
         self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any

@@ -1002,12 +1002,12 @@ def micro_batch_seeds() -> None:
     import torch
 
     from slurm_ft.train.patches.titan import upstream
-    from slurm_ft.train.titan.constant_batch import ConstantBatchStep
+    from slurm_ft.train.titan.constant_batch import ConstantBatch
 
     def draw(step: int, number: int) -> float:
         trainer = SimpleNamespace(step=step, device=torch.device("cpu"))
-        replica = SimpleNamespace(_trainer=trainer, _seed=42, _weight=0.0, _full_tokens=8)
-        ConstantBatchStep._prepare(replica, number, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
+        replica = SimpleNamespace(_trainer=trainer, _seed=42, _gradient=SimpleNamespace(weight=0.0), _full_tokens=8)
+        ConstantBatch._prepare(replica, number, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
         return torch.rand(()).item()
 
     passes = [(1, 0), (1, 1), (2, 0)]

@@ -344,7 +344,7 @@ def stock_fields_hold():
 
     torchtitan_compat.has_accelerator = lambda: True
     logged = []
-    titan_config.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
+    titan_config.changes.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
     config = _config("--config", "llama3_8b", "--batch-size", "2", replicas=16, ranks=8)
     ours = dict(_fields(config.to_dict()))
     changed = {name for name, value in _fields(llama3_8b().to_dict()) if ours[name] != value}

@@ -1,0 +1,126 @@
+"""Changes the fields of a config that cannot work with replicas, with the installed torch, or on this node."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
+
+# ruff: isort: split
+from torchtitan.components.loss import ChunkedLossWrapper
+
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.titan.config.changes import change, change_all, is_given
+from slurm_ft.train.titan.options import UnavailableHere
+from slurm_ft.train.titan.own_data.loader import FileLoader
+
+logger = logging.getLogger(__package__)
+
+V_SCHEDULES = ("zbvzerobubble", "dualpipev")
+SPLIT_BACKWARD = (*V_SCHEDULES, "interleavedzerobubble")
+NO_GPU = "this node has no GPU"
+
+
+def pipeline_schedule(config: Any) -> str | None:
+    """Returns the name of the pipeline's schedule in lower case, or None without a pipeline."""
+    if config.parallelism.pipeline_parallel_degree <= 1:
+        return None
+    return str(config.parallelism.pipeline_parallel_schedule).lower()
+
+
+def adjust(config: Any, info: RankInfo) -> None:
+    """Changes the fields that are incompatible with replicas or with the installed torch."""
+    disable_graphs(config, info)
+    _separate_files(config, info)
+    _share_seed(config, info)
+    _adjust_fragments(config)
+    _adjust_chunked_loss(config)
+    _avoid_spmd_types(config, info)
+
+
+def disable_graphs(config: Any, info: RankInfo) -> None:
+    """Turns CUDA graphs off in a replica, and on a node without a GPU."""
+    if info.fault_tolerant:
+        reason = "a CUDA graph keeps using the gradient buffers and the process group that a sync step replaces"
+        change_all(config, upstream.WITHOUT_GRAPHS, reason)
+    elif not torchtitan_compat.has_accelerator():
+        change_all(config, upstream.WITHOUT_GRAPHS, NO_GPU)
+
+
+def _separate_files(config: Any, info: RankInfo) -> None:
+    reason = "all replicas would write to the same files"
+    change(config, "debug.enable_structured_logging", False, reason)
+    if config.comm.trace_buf_size:
+        change(config, "comm.save_traces_folder", f"{config.comm.save_traces_folder}/replica_{info.replica}", reason)
+
+
+def _share_seed(config: Any, info: RankInfo) -> None:
+    """Gives all replicas the same initial weights: by a seed from the run's path, or else by copying them."""
+    if config.debug.seed is None and info.run is not None:
+        change(config, "debug.seed", zlib.crc32(os.fsencode(info.run)), "all replicas must start with the same weights")
+    if config.debug.seed is None:
+        config.fault_tolerance.init_sync = True
+
+
+def _adjust_fragments(config: Any) -> None:
+    named = config.fault_tolerance.module_fqns_per_model_fragment
+    if not named:
+        return
+    change(config, "fault_tolerance.num_fragments", len(named), "module_fqns_per_model_fragment lists that many")
+    if config.parallelism.pipeline_parallel_degree > 1:
+        reason = "each pipeline stage needs a part of every fragment"
+        change(config, "fault_tolerance.module_fqns_per_model_fragment", [], reason)
+
+
+def _adjust_chunked_loss(config: Any) -> None:
+    if isinstance(config.loss, ChunkedLossWrapper.Config) and pipeline_schedule(config) in SPLIT_BACKWARD:
+        config.loss = config.loss.loss_fn
+        logger.warning("changed loss to its unchunked form: with this schedule the final norm would get no gradient")
+    if isinstance(config.loss, ChunkedLossWrapper.Config):
+        length = upstream.chunked_length(config) // max(config.parallelism.context_parallel_degree, 1)
+        chunks = math.gcd(length, config.loss.num_chunks)
+        change(config, "loss.num_chunks", chunks, "it must divide the sequence length")
+
+
+def _avoid_spmd_types(config: Any, info: RankInfo) -> None:
+    uses_types = info.ranks > 1 or config.debug.spmd_typechecking
+    if uses_types and getattr(config.parallelism, "spmd_backend", None) == "spmd_types":
+        change(config, "parallelism.spmd_backend", "partial_dtensor", "FSDP in torch 2.13 does not support spmd_types")
+
+
+def lift_document_limit(config: Any, arguments: Sequence[str]) -> None:
+    """Removes the limit on the documents in a batch of `--dataset-path`, unless torchtitan's `arguments` set it.
+
+    Recipes size the limit for the documents of C4, and only the fixed shapes of a CUDA graph need one.
+    """
+    field = "dataloader.max_num_documents"
+    limits_own_files = upstream.LIMITS_DOCUMENTS and isinstance(config.dataloader, FileLoader.Config)
+    if not limits_own_files:
+        return
+    uses_graphs = not upstream.get_field(config, "training.disable_cuda_graphs")
+    if uses_graphs or is_given(arguments, field):
+        return
+    change(config, field, None, f"short documents would leave padding; pass --{field} to keep a limit")
+
+
+def adjust_to_cpu(config: Any) -> None:
+    """Changes the fields that need a GPU. Raises UnavailableHere if the model cannot train without one."""
+    if config.parallelism.context_parallel_degree > 1:
+        raise UnavailableHere("torch supports context parallelism on GPUs only", "set context_parallel_degree to 1")
+    change(config, "fault_tolerance.process_group", "gloo", NO_GPU)
+    change_all(config, upstream.WITHOUT_GPU, NO_GPU)
+    change(config, "checkpoint.async_mode", config.checkpoint.async_mode.removesuffix("_with_pinned_mem"), NO_GPU)
+    if upstream.unfuse_accumulation(config.model_spec.model):
+        logger.warning("changed inplace_wgrad_accum from True to False: %s", NO_GPU)
+    try:
+        kernel = upstream.use_sdpa(config.model_spec.model)
+    except ValueError as failure:
+        raise UnavailableHere(str(failure), "without a GPU, use a Llama model") from None
+    if kernel:
+        logger.warning("changed inner_attention to %s: %s", kernel, NO_GPU)

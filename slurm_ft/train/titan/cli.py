@@ -53,9 +53,15 @@ Examples:
 
 
 def _can_write_default_cache() -> bool:
-    """datasets writes lock files even to read its cache, and some compute nodes have a read-only home."""
+    """Returns whether the default cache of `datasets` can be written or created.
+
+    datasets writes lock files even to read its cache, and some compute nodes have a read-only home.
+    """
     cache = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME", "~/.cache")), "huggingface", "datasets")
-    return os.access(next(filter(os.path.exists, (cache, *cache.parents))), os.W_OK)
+    for folder in (cache, *cache.parents):
+        if os.path.exists(folder):
+            return os.access(folder, os.W_OK)
+    return False
 
 
 def prepare_environment() -> None:
@@ -96,31 +102,45 @@ class _ShortLog(logging.Filter):
 
 
 def _check_options(options: dict[str, Any]) -> None:
+    """Raises UsageError for the mistakes that show without a config."""
     if options["dataset_column"] and not options["dataset_path"]:
         raise UsageError("--dataset-column needs --dataset-path", "name the file or folder that has this column")
-    if options["constant_batch"] and options["mode"]:
-        check_constant_batch(MODES[options["mode"]])
-    if options["mode"]:
-        check_outer_mode(options, MODES[options["mode"]])
+    mode = options["mode"]
+    if mode:
+        if options["constant_batch"]:
+            check_constant_batch(MODES[mode])
+        check_outer_mode(options, MODES[mode])
     check_outer_values(options["outer_lr"], options["outer_momentum"])
-    if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
+    has_schedule = options["sync_steps"] and options["fragments"]
+    if has_schedule and mode in (None, "diloco"):
         check_schedule(options["sync_steps"], options["fragments"])
 
 
 def needs_check(arguments: Sequence[str]) -> bool:
-    """Returns whether only `--check`, which imports torch, can judge these arguments. Raises UsageError for the
-    mistakes that need no config, and UnavailableHere for a path that may exist on the compute nodes only."""
+    """Returns whether only `--check`, which imports torch, can judge these arguments.
+
+    Raises UsageError for the mistakes that need no config, and UnavailableHere for a path that may exist on the compute
+    nodes only.
+    """
+    options = _parse(arguments)
+    _check_options(options)
+    if options["config"] != DEFAULT_CONFIG:
+        return True
+    if options["constant_batch"] and not options["mode"]:  # the config decides the mode
+        return True
+    return any(options[name] for name in ("dataset_path", "module", "rest", "fragments"))
+
+
+def _parse(arguments: Sequence[str]) -> dict[str, Any]:
+    """Returns the options by name. Raises UsageError, which for a bad path is an UnavailableHere."""
     try:
-        options = command.make_context("titan", list(arguments)).params
+        return command.make_context("titan", list(arguments)).params
     except click.UsageError as failure:
-        if isinstance(failure, click.BadParameter) and failure.param and isinstance(failure.param.type, click.Path):
-            kind = MissingData if failure.param.name == "dataset_path" else UnavailableHere
+        parameter = failure.param if isinstance(failure, click.BadParameter) else None
+        if parameter is not None and isinstance(parameter.type, click.Path):
+            kind = MissingData if parameter.name == "dataset_path" else UnavailableHere
             raise kind(failure.format_message()) from None
         raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
-    _check_options(options)
-    if options["dataset_path"] or (options["constant_batch"] and not options["mode"]):
-        return True
-    return options["config"] != DEFAULT_CONFIG or any(options[name] for name in ("module", "rest", "fragments"))
 
 
 def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
@@ -159,13 +179,11 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
         logger.info("another replica has finished the run; nothing is left to do")
         return
     config.metrics.disable_color_printing |= not sys.stdout.isatty()
-    trainer = None
+    trainer = Trainer(config)
     try:
-        trainer = Trainer(config)
         trainer.train()
     finally:
-        if trainer is not None:
-            trainer.close()
+        trainer.close()
     if distributed.is_initialized():
         distributed.destroy_process_group()
 

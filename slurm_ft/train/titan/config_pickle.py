@@ -29,6 +29,7 @@ class ConfigPickle(NamedTuple):
         return ConfigPickle(dill.dumps(config), _installed())
 
     def load(self) -> Any:
+        """Unpickles the config. If another Python has written it, the functions in it cannot be called."""
         if self._writer().get("Python", PYTHON) == PYTHON:
             return _Unpickler(io.BytesIO(self.data)).load()
         return _WithoutBytecode(self).load()
@@ -42,7 +43,10 @@ class ConfigPickle(NamedTuple):
         )
 
     def _writer(self) -> dict[str, str]:
-        """Without a record, the fields of the model show its torchtitan, and the paths of its closures the Python."""
+        """Returns the versions that have written the pickle.
+
+        Without a record, the fields of the model show its torchtitan, and the paths of its closures the Python.
+        """
         if self.versions or not self.data:
             return self.versions
         versions = {"torchtitan": "0.4" if b"local_compile_regions" in self.data else "0.3"}

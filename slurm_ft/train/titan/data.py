@@ -20,7 +20,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.train.titan.backlog import MAX_TAKEOVER, Backlog, Bookmark, Outlook, Place, overdue
 
@@ -33,6 +33,14 @@ REPLAY_BATCHES = 64
 """Batches kept per shard, so that a repeated step does not have to reopen and seek a streaming dataset."""
 Source = tuple[Callable[[int, int], Any], str]
 """The `build` and `name` of a ReplicaLoader."""
+
+
+class BatchTotals(NamedTuple):
+    """How many batches all jobs have trained, have left behind, and have trained from the backlog."""
+
+    trained: int
+    skipped: int
+    taken_over: int
 
 
 @dataclass(frozen=True)
@@ -81,14 +89,17 @@ class _ShardReader:
         self._exhausted = False
 
     def bookmark(self) -> Bookmark:
-        """An exhausted loader has none to offer: from its state, a StatefulDataLoader would begin another epoch."""
-        return START if self._exhausted else (self.read, pickle.dumps(self.loader.state_dict()))
+        """Returns the place from which a new reader can continue after the batches that this one has read."""
+        if self._exhausted:  # from its state, a StatefulDataLoader would begin another epoch
+            return START
+        return self.read, pickle.dumps(self.loader.state_dict())
 
     def reaches(self, index: int) -> bool:
+        """Returns whether this batch is still kept, or lies ahead."""
         return index >= self.read - len(self._recent)
 
     def get(self, index: int) -> Batch | None:
-        """Returns None after the end of the data."""
+        """Returns a batch that this reader `reaches`, or None after the end of the data."""
         while self.read <= index:
             batch = next(self._batches, None)
             if batch is None:
@@ -128,27 +139,36 @@ class ReplicaLoader:
         self.start_at([0] * replicas)
 
     def start_at(self, offsets: Sequence[int], bookmarks: Mapping[int, Bookmark] | None = None) -> None:
-        """Starts all replicas after `offsets` batches of each shard. A shard without a bookmark skips them by
-        reading."""
+        """Starts all replicas after `offsets` batches of each shard.
+
+        A shard without a bookmark skips them by reading.
+        """
         self._layout = Layout(self._replicas, tuple(offsets))
         self.backlog = Backlog()
         # A position is opaque outside this class, and a stored format: a pickle of the count and the bookmarks.
         self._committed: list[bytes] = []
         for replica in range(self._replicas):
-            shards = self._layout.ends(replica, len(offsets)) if bookmarks else {}
-            self._committed.append(pickle.dumps((0, {shard: (bookmarks or {}).get(shard, START) for shard in shards})))
+            own: dict[int, Bookmark] = {}
+            if bookmarks:
+                own = {shard: bookmarks.get(shard, START) for shard in self._layout.ends(replica, len(offsets))}
+            self._committed.append(pickle.dumps((0, own)))
         self._readers.clear()
         self.rewind()
 
     def use_config_loader(self) -> None:
-        """Precedes `start_at` for a checkpoint that does not name its loader, such as one of plain torchtitan."""
+        """Switches to the config's own loader.
+
+        Call it before `start_at` for a checkpoint that does not name its loader, such as one of plain torchtitan.
+        """
         self._build, self._name = self.sources[-1]
 
     def _position_of(self, replica: int) -> tuple[int, dict[int, Bookmark]]:
+        """Returns a replica's committed count of batches, and its bookmarks by shard."""
         count, bookmarks = pickle.loads(self._committed[replica])
         return count, bookmarks
 
     def _place(self, count: int) -> Place:
+        """Locates the batch that this replica trains after `count` others. Its part of the backlog comes first."""
         queue = self.backlog.queues.get(self._replica, [])
         uncommitted = count - self._position_of(self._replica)[0]
         if uncommitted < len(queue):
@@ -165,12 +185,17 @@ class ReplicaLoader:
         known = (START, self._bookmark(shard), self.backlog.bookmarks.get(shard, START))
         start = max(bookmark for bookmark in known if bookmark[0] <= index)
         reader = self._readers.get(shard)
-        if reader is None or not reader.reaches(index) or reader.read + self._max_skip < start[0]:
+        if reader is None or not self._is_worth_keeping(reader, index, start):
             # A new loader, because loading a state does not take torchtitan's datasets back to an earlier epoch.
             self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), start)
         batch = self._readers[shard].get(index)
-        self.sample = self.sample if batch is None else batch
+        if batch is not None:
+            self.sample = batch
         return batch
+
+    def _is_worth_keeping(self, reader: _ShardReader, index: int, start: Bookmark) -> bool:
+        """Returns whether a reader gets to `index`, and is not far behind a new one that begins at `start`."""
+        return reader.reaches(index) and start[0] <= reader.read + self._max_skip
 
     def __iter__(self) -> Iterator[Batch]:
         while (batch := self._batch(self.count)) is not None:
@@ -190,14 +215,18 @@ class ReplicaLoader:
 
     def find_end(self, batches: int) -> Place | None:
         """Reads that many batches ahead. Returns the first one that does not exist, if any."""
-        places = (self._place(self.count + ahead) for ahead in range(batches))
-        return next((place for place in places if self._read(*place) is None), None)
+        for ahead in range(batches):
+            place = self._place(self.count + ahead)
+            if self._read(*place) is None:
+                return place
+        return None
 
     @property
     def may_run_dry(self) -> bool:
         """Whether a takeover may have left a replica without a batch, although the pass is not complete."""
         backlog = self.backlog
-        return bool(backlog or backlog.trained or backlog.missing) and not backlog.data_ended
+        had_takeover = bool(backlog or backlog.trained or backlog.missing)
+        return had_takeover and not backlog.data_ended
 
     def position(self) -> bytes:
         """Returns this replica's current position, for `commit`."""
@@ -229,26 +258,35 @@ class ReplicaLoader:
         return [self._position_of(replica)[0] for replica in range(self._replicas)]
 
     def plan(self, members: Mapping[int, Outlook]) -> bool:
-        """Follows a commit, and divides the backlog among its members. Returns whether the data has ended."""
+        """Divides the backlog among the members of the last commit. Returns whether the data has ended."""
         backlog = self.backlog
         per_step = members[self._replica].batches_per_step
         ends = [outlook.end for outlook in members.values() if outlook.end]
         if ends:
             self._take_over_rest(ends, per_step)
         elif not backlog:
-            counts = self._counts()
-            lags = [(max(counts) - count) // per_step for count in counts]
-            for replica in overdue(lags, members, min(outlook.steps_left for outlook in members.values())):
-                self._take_over(replica, min(lags[replica], max(MAX_TAKEOVER // per_step, 1)) * per_step)
+            self._take_over_overdue(members, per_step)
         backlog.divide(members, per_step)
         backlog.data_ended = bool(ends) and len(backlog) < per_step
         expects_takeover = len(members) < self._replicas and not backlog  # which will need the same shards again
         if not expects_takeover:
-            own = self._layout.ends(self._replica, len(self._layout.offsets))
-            needed = {*own, *backlog.bookmarks}
-            self._readers = {shard: reader for shard, reader in self._readers.items() if shard in needed}
+            self._close_unneeded_readers()
         self.rewind()
         return backlog.data_ended
+
+    def _close_unneeded_readers(self) -> None:
+        own = self._layout.ends(self._replica, len(self._layout.offsets))
+        needed = {*own, *self.backlog.bookmarks}
+        self._readers = {shard: reader for shard, reader in self._readers.items() if shard in needed}
+
+    def _take_over_overdue(self, members: Mapping[int, Outlook], per_step: int) -> None:
+        """Takes over the training steps that the replicas which are too far behind have missed."""
+        counts = self._counts()
+        lags = [(max(counts) - count) // per_step for count in counts]
+        steps_left = min(outlook.steps_left for outlook in members.values())
+        for replica in overdue(lags, members, steps_left):
+            max_steps = max(MAX_TAKEOVER // per_step, 1)
+            self._take_over(replica, min(lags[replica], max_steps) * per_step)
 
     def _take_over_rest(self, ends: Sequence[Place], per_step: int) -> None:
         """Takes over the training steps that precede the end of the shortest shard, where a healthy run ends."""
@@ -270,13 +308,12 @@ class ReplicaLoader:
             self.backlog.add(replica, (shard, index), bookmarks.get(shard, START))
         self._committed[replica] = pickle.dumps((count + batches, bookmarks))
 
-    def totals(self) -> tuple[int, int, int]:
-        """Returns how many batches all jobs have trained, have left behind, and have trained from the backlog."""
+    def totals(self) -> BatchTotals:
         backlog = self.backlog
         counts = self._counts()
         trained = sum(self._layout.offsets) + sum(counts) - len(backlog) - backlog.missing
         behind = 0 if backlog.data_ended else sum(max(counts) - count for count in counts)
-        return trained, len(backlog) + behind, backlog.trained
+        return BatchTotals(trained, skipped=len(backlog) + behind, taken_over=backlog.trained)
 
     def planned_tokens(self, step: int) -> int:
         """Returns the tokens that a run without failures has after this training step."""
@@ -308,7 +345,7 @@ class ReplicaLoader:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continues from committed positions, which may be those of another replica count."""
         self.load_token_count(state)
-        build, name = next((source for source in self.sources if source[1] == state["name"]), self.sources[0])
+        build, name = self._source_for(state["name"])
         if name != self._name:
             logger.info("the data continues with %s, which the checkpoint was trained with", name)
             self._build, self._name = build, name
@@ -327,9 +364,19 @@ class ReplicaLoader:
             self._redistribute()
         self.rewind()
 
+    def _source_for(self, stored_name: str) -> Source:
+        """Returns the loader that a checkpoint names, or else that of a new run."""
+        for build, name in self.sources:
+            if name == stored_name:
+                return build, name
+        return self.sources[0]
+
     def _redistribute(self) -> None:
-        """Continues each shard after the last batch that any replica has taken from it, or level with the other
-        shards. The batches that this passes over go to the backlog."""
+        """Converts the positions of another replica count to this job's.
+
+        Each shard continues after the last batch that any replica has taken from it, or level with the other shards.
+        The batches that this passes over go to the backlog.
+        """
         old = self._layout
         offsets = list(old.offsets)
         newest: dict[int, Bookmark] = {}
@@ -354,7 +401,10 @@ class ReplicaLoader:
         self.backlog = backlog
 
     def _level(self, offsets: list[int]) -> list[int]:
-        """A layout advances all shards at the same rate, so one that starts behind would stay behind."""
+        """Moves the offsets up toward the highest one.
+
+        A layout advances all shards at the same rate, so one that starts behind would stay behind.
+        """
         return [min(max(offsets), offset + MAX_TAKEOVER) for offset in offsets]
 
 
@@ -410,7 +460,7 @@ class MicroBatchLoader(ReplicaLoader):
         return offsets  # it does not read the backlog
 
     def plan(self, members: Mapping[int, Outlook]) -> bool:
-        """Each step has trained the micro-batches of the absent replicas already."""
+        """Returns whether the data has ended. There is no backlog, since each step trains all its micro-batches."""
         return any(outlook.end for outlook in members.values())
 
     def rewind(self) -> None:
@@ -440,13 +490,16 @@ class MicroBatchLoader(ReplicaLoader):
             yield batch
 
     def find_end(self, batches: int) -> Place | None:
-        """Looks at this replica's share of another step, whatever `batches` is."""
+        """Reads this replica's share of another step, whatever `batches` is. Returns its first missing batch, if any."""
         plan, ends = self._plan(self._starts)
         if self.count:  # this step is complete, but not committed yet
             plan = self._plan(ends)[0]
-        wanted = (plan[number] for number in sorted(self.share or {0}))
-        places = ((shard, first + self.batches_each - 1) for shard, first in wanted)
-        return next((place for place in places if self._read(*place) is None), None)
+        for number in sorted(self.share or {0}):
+            shard, first = plan[number]
+            last = first + self.batches_each - 1
+            if self._read(shard, last) is None:
+                return shard, last
+        return None
 
     def position(self) -> bytes:
         """Ends the step, and returns the states of the loaders that have advanced in it."""

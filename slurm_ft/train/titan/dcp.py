@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import math
 import pickle
@@ -38,6 +39,11 @@ MOMENTUM = "outer_momentum"
 INITIAL_HINT = "name a folder such as RUN/titan/saves/step-100; copy it first if its run goes on, and may delete it"
 
 
+def is_remote(path: str) -> bool:
+    """Returns whether torchtitan takes the path for a URL, such as one in an object store."""
+    return "://" in path
+
+
 def _keys(path: str) -> Collection[str]:
     """Returns the names in a checkpoint; none if it is incomplete or in the Hugging Face format."""
     if not filesystem.isfile(filesystem.join(path, ".metadata")):
@@ -47,6 +53,7 @@ def _keys(path: str) -> Collection[str]:
 
 class Checkpointer(CheckpointManagerBase):
     """Adds the data positions of all replicas and DiLoCo's outer momentum, and also loads checkpoints without them.
+
     The caller decides when to save, since replicas are equal at sync steps only."""
 
     @dataclass(kw_only=True, slots=True)
@@ -70,7 +77,7 @@ class Checkpointer(CheckpointManagerBase):
         steps = [int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)]
         for step in sorted((step for step in steps if step < before), reverse=True):
             path = self.path_of(step)
-            if "://" not in path:
+            if not is_remote(path):
                 require_private(Path(path, ".metadata"))  # it is a pickle
             keys = _keys(path)
             is_seed = bool(keys) and step == 0
@@ -88,6 +95,7 @@ class Checkpointer(CheckpointManagerBase):
             self._stamp_to_save = ""
 
     def extend_state(self, state: State) -> State:
+        """Adds the stamp, the data positions and the outer momentum to the state that torchtitan saves or loads."""
         trainer = self._trainer
         if self._stamp_to_save:
             state[stamp.KEY] = self._stamp_to_save
@@ -125,8 +133,9 @@ class Checkpointer(CheckpointManagerBase):
         if DATA in state:
             state[DATA] = {key.removeprefix(f"{DATA}."): b"" for key in keys if self._is_position(key)}
         # Each rank's positions have the token count, which is needed also if the data starts anew.
-        count_key = next((key for key in keys if key.startswith(f"{DATA}.positions_0_")), "")
-        if count_key and "train_state" in state and DATA not in state:
+        count_key = _key_of_first_positions(keys)
+        restarts_data = "train_state" in state and DATA not in state
+        if count_key is not None and restarts_data:
             state[count_key] = b""
         if stamp.KEY in keys:
             state[stamp.KEY] = ""
@@ -134,7 +143,7 @@ class Checkpointer(CheckpointManagerBase):
         self.loaded_stamp = state.get(stamp.KEY, "")
         if DATA in state:
             self._restore_position(state[DATA], checkpoint_id)
-        elif count_key in state:
+        elif count_key is not None and count_key in state:
             self._trainer.dataloader.load_token_count(pickle.loads(state[count_key]))
 
     @staticmethod
@@ -142,14 +151,21 @@ class Checkpointer(CheckpointManagerBase):
         return re.fullmatch(rf"{DATA}\.(positions_\w+|dp_rank_\d+|(dp_)?world_size)", key) is not None
 
     def _restore_position(self, saved: dict[str, Any], path: str) -> None:
-        trainer = self._trainer
         if self._positions_key in saved:
-            trainer.dataloader.load_state_dict(pickle.loads(saved[self._positions_key]))
-            return
-        # Plain torchtitan stores the loader of each data-parallel rank. Earlier releases stored those of one replica.
+            self._trainer.dataloader.load_state_dict(pickle.loads(saved[self._positions_key]))
+        else:
+            self._restore_stock_position(saved, path)
+
+    def _restore_stock_position(self, saved: dict[str, Any], path: str) -> None:
+        """Continues from the states of torchtitan's own loaders.
+
+        Plain torchtitan stores the loader of each data-parallel rank. Earlier releases stored those of one replica.
+        """
+        trainer = self._trainer
         rank, ranks = trainer.data_parallel
         world = saved.get("world_size") or saved.get("dp_world_size") or ranks * trainer.replicas
-        if world % ranks or any(key.startswith("positions_") for key in saved):
+        has_other_degree = any(key.startswith("positions_") for key in saved)
+        if world % ranks or has_other_degree:
             raise UsageError(
                 f"the data position in {path} does not fit {ranks} data-parallel ranks per replica",
                 "keep the data-parallel degree, or restart the data with --checkpoint.exclude_from_loading dataloader",
@@ -165,3 +181,26 @@ class Checkpointer(CheckpointManagerBase):
             logger.warning("the checkpoint lacks some data positions; those ranks skip their first %d batches", batches)
         trainer.dataloader.use_config_loader()
         trainer.dataloader.start_at([batches] * len(names), bookmarks)
+
+
+def _key_of_first_positions(keys: Collection[str]) -> str | None:
+    """Returns the key under which the first data-parallel rank has stored its positions, if any."""
+    for key in keys:
+        if key.startswith(f"{DATA}.positions_0_"):
+            return key
+    return None
+
+
+def enabled_checkpointer(trainer: TitanReplica, **changes: Any) -> Checkpointer:
+    """Returns a checkpointer for a config that has its own turned off. `changes` replace fields of its section."""
+    config = trainer.config
+    adapter = config.model_spec.state_dict_adapter
+    return Checkpointer(
+        dataclasses.replace(config.checkpoint, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
+        model_parts=trainer.model_parts,
+        optimizers=trainer.optimizers,
+        lr_schedulers=trainer.lr_schedulers,
+        sd_adapter=adapter(trainer.model_config, config.hf_assets_path) if adapter else None,
+        base_folder=config.dump_folder,
+        **upstream.checkpointed(trainer),
+    )

@@ -109,7 +109,9 @@ def warn_of_other_torchtitan(resumed: str) -> None:
     """Warns if the run's last checkpoint is from another release, whose parameters and data positions may differ."""
     with contextlib.suppress(UsageError, OSError):  # its loader reports that
         described = stored(Path(resumed))
-        writer = described.model.versions.get("torchtitan", "") if described else ""
+        if described is None:
+            return
+        writer = described.model.versions.get("torchtitan")
         installed = str(find_version("torchtitan"))
         if writer and writer.split(".")[:2] != installed.split(".")[:2]:
             text = f"this run began with torchtitan {writer}, so {installed} may be unable to continue it"
@@ -118,19 +120,27 @@ def warn_of_other_torchtitan(resumed: str) -> None:
 
 def stored(folder: Path, save: OpenedSave | None = None) -> Description | None:
     """Returns the description in a checkpoint, which `save` may have open already. Raises UsageError."""
-    with contextlib.ExitStack() as stack:
-        if save or is_save(folder):
-            data = (save.files[0] if save else RankFile(folder, 0, stack)).state.get(KEY)
-        else:
-            data = (folder / FILE).read_bytes() if (folder / FILE).exists() else None
+    data = _stored_archive(folder, save)
+    if not data:
+        return None
     try:
-        return Description.from_bytes(data) if data else None
+        return Description.from_bytes(data)
     except (zipfile.BadZipFile, ValueError) as failure:
         raise unreadable(folder, failure) from None
 
 
+def _stored_archive(folder: Path, save: OpenedSave | None) -> bytes | None:
+    if save is not None:
+        return save.files[0].state.get(KEY)
+    if is_save(folder):
+        with contextlib.ExitStack() as stack:
+            return RankFile(folder, 0, stack).state.get(KEY)
+    file = folder / FILE
+    return file.read_bytes() if file.exists() else None
+
+
 def _assets_of(path: str | None) -> Files:
-    """Returns those of a checkpoint or a Hugging Face folder. If it is unreadable, its loader reports that."""
+    """Returns the assets of a checkpoint or a Hugging Face folder. If it is unreadable, its loader reports that."""
     if not path:
         return {}
     try:

@@ -42,10 +42,11 @@ logger = logging.getLogger(__name__)
 
 
 def newest_checkpoint(run: Path) -> Path:
-    """Returns the newest complete one. A save wins a tie, because only it has DiLoCo's agreed weights."""
+    """Returns the newest complete checkpoint. A save wins a tie, because only it has DiLoCo's agreed weights."""
     folders = [folder for folder in run.glob("titan/*/step-*") if folder.name[5:].isdigit()]
     steps = {folder: int(folder.name[5:]) for folder in folders}
-    if (last := last_save(run)) and last.path:  # `dump_folder` may be elsewhere
+    last = last_save(run)
+    if last and last.path:  # `dump_folder` may be elsewhere
         steps.setdefault(Path(last.path), last.step)
     for folder in sorted(steps, key=lambda folder: (steps[folder], is_save(folder)), reverse=True):
         try:
@@ -78,7 +79,7 @@ def export(checkpoint: Path, output: Path, dtype: str | None = None) -> None:
 
 
 def _open(folder: Path, stack: contextlib.ExitStack) -> OpenedSave | None:
-    """Returns None for the format of torch.distributed.checkpoint."""
+    """Opens a save, or returns None for a folder of torch.distributed.checkpoint. Raises UsageError for any other."""
     if is_save(folder):
         return OpenedSave(folder, stack)
     if any(folder.glob("*.safetensors")):
@@ -97,11 +98,19 @@ def _require_private(path: Path) -> None:
         raise UsageError(f"{error}, and loading it can run code", hint) from None
 
 
+def _spec_file(checkpoint: Path) -> Path | None:
+    """Returns the spec of the run whose folder contains the checkpoint, if any."""
+    for folder in checkpoint.resolve().parents:
+        file = RunPaths(folder).spec
+        if file.exists():
+            return file
+    return None
+
+
 def _describe_command(checkpoint: Path) -> Description:
-    """Earlier releases stored no description, so this builds the config of the run's command again."""
+    """Builds the config of the run's command again, for the checkpoints of releases that stored no description."""
     problem = f"{checkpoint} does not describe its model"
-    files = (RunPaths(folder).spec for folder in checkpoint.resolve().parents)
-    file = next(filter(Path.exists, files), None)
+    file = _spec_file(checkpoint)
     spec = RunSpec.from_json(json.loads(file.read_bytes())) if file else None
     if file is None or spec is None or spec.replica.command[:1] != ("titan",):
         hint = "start a run from it with --checkpoint.initial_load_path, and export that run"

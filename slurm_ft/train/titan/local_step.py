@@ -22,7 +22,7 @@ then ends the process."""
 
 
 class LocalStep:
-    """All ranks of the replica call each method together.
+    """Runs torchtitan's training step in separate parts. All ranks of the replica call each method together.
 
     Attributes:
         loss: This rank's part of the loss of the passes so far.
@@ -45,6 +45,7 @@ class LocalStep:
         return [local(count) for count in upstream.expert_counts(self._model.modules())]
 
     def begin(self, may_replay: bool) -> None:
+        """Begins a training step without a gradient, and remembers the state to which `discard` returns."""
         self.replay.begin(may_replay)
         self._split.begin()
         self._buffers.before = self._buffers.copy()
@@ -101,12 +102,18 @@ class LocalStep:
         norm = _sum_of_norms(gradients) / weight if finite else torch.inf
         if sum(trainer.group.gather(norm)) <= MAX_GRADIENT_NORM:  # false for NaN
             return True
-        # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
-        located = not trainer.parallel_dims.pp_enabled and trainer.group.any(not loss_is_finite)
-        self.culprit = not (located and loss_is_finite)
+        self.culprit = self._may_be_origin(loss_is_finite)
         if self.culprit:
             warn_nonfinite(trainer.step)
         return False
+
+    def _may_be_origin(self, loss_is_finite: bool) -> bool:
+        """Returns whether a non-finite gradient may have begun in this rank. Only another rank's loss can clear it."""
+        # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
+        if self._trainer.parallel_dims.pp_enabled:
+            return True
+        shows_in_a_loss = self._trainer.group.any(not loss_is_finite)
+        return not loss_is_finite if shows_in_a_loss else True
 
     def is_finite_on_device(self, norms: list[torch.Tensor], weight: float | torch.Tensor) -> torch.Tensor:
         """Returns a flag that, if all ranks set it, implies `is_finite(norms, weight)`. It waits for nothing."""

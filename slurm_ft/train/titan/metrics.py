@@ -48,13 +48,16 @@ class Metrics(upstream.MetricsProcessor):  # type: ignore[misc]
 
 def _log_folder(config: Metrics.Config, dump_folder: str) -> Path:
     info = RankInfo.from_environ()
-    folder = Path(dump_folder, config.save_tb_folder, f"replica_{info.replica}" if info.fault_tolerant else "")
-    return folder / f"rank_{dist.get_rank()}" if config.save_for_all_ranks else folder
+    folder = Path(dump_folder, config.save_tb_folder)
+    if info.fault_tolerant:
+        folder /= f"replica_{info.replica}"
+    if config.save_for_all_ranks:
+        folder /= f"rank_{dist.get_rank()}"
+    return folder
 
 
 class TensorBoard:
-    """A TensorBoard logger in which a repeated training step replaces the values logged before, even by an earlier
-    attempt.
+    """A TensorBoard logger in which a repeated training step replaces its old values, even those of an earlier attempt.
 
     It writes in a thread. All replicas log at the same step, so a file system error or stall would stop them all.
     """
@@ -83,15 +86,23 @@ class TensorBoard:
     def _write(self, metrics: dict[str, Any], step: int) -> None:
         if time.monotonic() < self._failed_at + RETRY_DELAY:
             return
-        repeated = step < self._last_step or (step == self._last_step and not self._logged_names.isdisjoint(metrics))
+        repeated = self._is_repeated(metrics, step)
         if repeated:
             self._close_file()
         if self._writer is None:
             self._writer = SummaryWriter(str(self._folder), purge_step=step, flush_secs=1)
-        self._logged_names = {*metrics} if repeated or step != self._last_step else self._logged_names | {*metrics}
+        if repeated or step != self._last_step:
+            self._logged_names.clear()
+        self._logged_names.update(metrics)
         self._last_step = step
         for name, value in metrics.items():
             self._writer.add_scalar(self._prefix + name, value, step)
+
+    def _is_repeated(self, metrics: dict[str, Any], step: int) -> bool:
+        """Returns whether the training has gone back. A step may log more than once, but then under other names."""
+        if step == self._last_step:
+            return not self._logged_names.isdisjoint(metrics)
+        return step < self._last_step
 
     def _close_file(self) -> None:
         if self._writer is not None:

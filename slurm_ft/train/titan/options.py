@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from slurm_ft.errors import UsageError
@@ -28,20 +29,24 @@ def _registries() -> dict[str, Path]:
     """Returns the config registries by module name, ours first."""
     registries = {"slurm_ft.train.config_registry": Path(__file__).parents[1] / "config_registry.py"}
     spec = importlib.util.find_spec("torchtitan")
-    if spec is not None and spec.origin is not None:
-        root = Path(spec.origin).parent
-        for folder in ("models", "experiments"):
-            for file in sorted((root / folder).rglob("config_registry.py")):
-                registries[".".join(file.relative_to(root.parent).with_suffix("").parts)] = file
-        recipes = sorted(root.parent.glob("torchtitan_recipes/**/[!_]*.py"))
-        for file in sorted(recipes, key=lambda file: file.parent.name != "models"):
-            registries[".".join(file.relative_to(root.parent).with_suffix("").parts)] = file
+    if spec is None or spec.origin is None:
+        return registries
+    root = Path(spec.origin).parent
+    files = sorted((root / "models").rglob("config_registry.py"))
+    files += sorted((root / "experiments").rglob("config_registry.py"))
+    recipes = sorted(root.parent.glob("torchtitan_recipes/**/[!_]*.py"))
+    files += sorted(recipes, key=lambda file: file.parent.name != "models")
+    for file in files:
+        module = ".".join(file.relative_to(root.parent).with_suffix("").parts)
+        registries[module] = file
     return registries
 
 
 def _registry_of(name: str) -> str:
-    """Returns the module that defines the config `name`. Searches the source text, because some registries import
-    optional packages."""
+    """Returns the module that defines the config `name`. Raises UsageError if none does.
+
+    It searches the source text, because some registries import optional packages.
+    """
     known: list[str] = []
     for module, file in _registries().items():
         known += re.findall(r"^def ([a-z]\w*)\(", file.read_text(encoding="utf-8"), re.MULTILINE)
@@ -56,30 +61,45 @@ def _registry_of(name: str) -> str:
 
 def find_config(name: str, module: str | None = None) -> Callable[[], Any]:
     """Returns the function for `--config NAME [--module MODULE]`. Raises UsageError."""
-    prefix, _, function_name = name.rpartition(":")
-    if prefix or not module:
-        candidates = [prefix or _registry_of(name)]
-    else:
-        packages = (f"torchtitan.models.{module}", f"torchtitan.experiments.{module}", module)
-        candidates = [
-            *(f"{package}.config_registry" for package in packages),
-            f"torchtitan_recipes.models.{module}",
-            module,
-        ]
-    for candidate in candidates:
-        try:
-            registry = importlib.import_module(candidate)
-            break
-        except ModuleNotFoundError as failure:
-            if candidate == candidates[-1] or not f"{candidate}.".startswith(f"{failure.name}."):
-                hint = "install it in the training's environment, or add its directory to PYTHONPATH"
-                raise UnavailableHere(f"--config {name}: cannot import {failure.name}", hint) from failure
+    candidate, registry = _import_first(_candidate_modules(name, module), name)
+    function_name = name.rpartition(":")[2]
     function: Callable[[], Any] | None = getattr(registry, function_name, None)
     if not callable(function):
         own = [key for key, value in vars(registry).items() if getattr(value, "__module__", "") == candidate]
-        hint = f"it has {', '.join(key for key in own if not key.startswith('_')) or 'no functions'}"
+        public = ", ".join(key for key in own if not key.startswith("_"))
+        hint = f"it has {public or 'no functions'}"
         raise UsageError(f"--config {name}: {candidate} has no function {function_name}", hint)
     return function
+
+
+def _candidate_modules(name: str, module: str | None) -> list[str]:
+    """Returns the modules that may define the config, in the order in which they are tried."""
+    prefix = name.rpartition(":")[0]
+    if prefix:
+        return [prefix]
+    if not module:
+        return [_registry_of(name)]
+    return [
+        f"torchtitan.models.{module}.config_registry",
+        f"torchtitan.experiments.{module}.config_registry",
+        f"{module}.config_registry",
+        f"torchtitan_recipes.models.{module}",
+        module,
+    ]
+
+
+def _import_first(candidates: list[str], config: str) -> tuple[str, ModuleType]:
+    """Returns the first candidate that exists, and its module. Raises UnavailableHere if it or an import is missing."""
+    for candidate in candidates:
+        try:
+            return candidate, importlib.import_module(candidate)
+        except ModuleNotFoundError as failure:
+            missing = failure
+            lacks_own_import = not f"{candidate}.".startswith(f"{failure.name}.")
+            if lacks_own_import:
+                break
+    hint = "install it in the training's environment, or add its directory to PYTHONPATH"
+    raise UnavailableHere(f"--config {config}: cannot import {missing.name}", hint) from missing
 
 
 def check_constant_batch(method: str | None) -> None:

@@ -121,6 +121,19 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         self._build(config)
 
     def _build(self, config: Any) -> None:
+        """Builds the stock trainer, and prepares its loader, its model and its optimizers for replication."""
+        self._build_stock_trainer(config)
+        self._configure_loader(config)
+        if self.parallel_dims.pp_enabled:
+            accept_microbatches(self.pp_schedule)
+        if not torchtitan_compat.has_accelerator():
+            for module in self.fsdp_modules():
+                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
+        for optimizer in self.optimizers:
+            create_optimizer_state(optimizer)
+        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+
+    def _build_stock_trainer(self, config: Any) -> None:
         """Builds the stock trainer with this replica's share of the data and of the global batch."""
         tolerance = config.fault_tolerance
         training = config.training
@@ -137,22 +150,18 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         super().__init__(config)
         config.dataloader = data.loader
         setattr(training, upstream.GLOBAL_BATCH, global_batch)
+
+    def _configure_loader(self, config: Any) -> None:
+        """Tells the loader the sizes of a batch and of a training step."""
         if isinstance(self.dataloader, MicroBatchLoader):
-            micro_batches = self.gradient_accumulation_steps if global_batch > 0 else 0
+            has_global_batch = getattr(config.training, upstream.GLOBAL_BATCH) > 0
+            micro_batches = self.gradient_accumulation_steps if has_global_batch else 0
             self.dataloader.configure(micro_batches, self.num_pipeline_parallel_microbatches)
             self.gradient_accumulation_steps = max(micro_batches // self.replicas, 1)
         unit = upstream.seq_len(config) if upstream.BATCH_UNIT == "sequences" else 1
         pass_tokens = upstream.local_batch(config) * unit * self.data_parallel[1]
         self.dataloader.batch_tokens = pass_tokens // self.num_pipeline_parallel_microbatches
         self.dataloader.plan_start = 0, 0, self.step_tokens
-        if self.parallel_dims.pp_enabled:
-            accept_microbatches(self.pp_schedule)
-        if not torchtitan_compat.has_accelerator():
-            for module in self.fsdp_modules():
-                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
-        for optimizer in self.optimizers:
-            create_optimizer_state(optimizer)
-        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
 
     def init_distributed(self) -> Any:
         dimensions = super().init_distributed()
@@ -196,11 +205,12 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         return self.replicas * self.batches_per_step * loader.batch_tokens
 
     def resume_token_count(self) -> None:
-        """Follows the load of a checkpoint, which may have another global batch, or no count."""
+        """Continues the token count of a loaded checkpoint, which may have another global batch, or no count."""
         loader = self.dataloader
         planned = loader.planned_tokens(self.step)
         if not loader.tokens:
-            total = loader.totals()[0] * loader.batch_tokens or planned
+            trained = loader.totals().trained * loader.batch_tokens
+            total = trained or planned
             loader.tokens.update({replica: (total + replica) // self.replicas for replica in range(self.replicas)})
             planned = total  # the replica counts of the earlier jobs are unknown
         loader.plan_start = self.step, planned, self.step_tokens
@@ -214,7 +224,10 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         return mesh.get_local_rank(), mesh.size()
 
     def outlook(self) -> Outlook:
-        """All ranks call it together. The data of a replica ends with that of its first rank to run out."""
+        """Returns what lies ahead of this replica. All ranks call it together.
+
+        The data of a replica ends with that of its first rank to run out.
+        """
         end = None
         if not upstream.repeats(self.config.dataloader):
             ends = self.group.gather(self.dataloader.find_end(self.batches_per_step))
@@ -240,6 +253,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         return 1 if self.sync is None else SyncView(self.sync).interval
 
     def set_schedules(self, step: int) -> None:
+        """Sets the learning rates and their schedules to those after this training step."""
         self.lr_schedulers.load_state_dict({"last_epoch": step})
         for schedule in self.lr_schedulers:
             for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):

@@ -43,7 +43,7 @@ class SaveProposal(NamedTuple):
     @staticmethod
     def decode(line: bytes) -> SaveProposal:
         request, joining, early, failed_writes = json.loads(line)
-        return SaveProposal(request, joining, early and EarlySync(*early), failed_writes)
+        return SaveProposal(request, joining, EarlySync(*early) if early else None, failed_writes)
 
 
 class Agreement(NamedTuple):
@@ -62,12 +62,16 @@ def agree(proposals: Mapping[int, SaveProposal]) -> Agreement:
     order = rank_writers({replica: proposals[replica].failed_writes for replica in sorted(proposals)})
     order.sort(key=lambda replica: proposals[replica].joining)  # those that have trained come first
     asked = [replica for replica in order if proposals[replica].request]
-    early = min((p.early for p in proposals.values() if p.early and not p.joining), default=None)
+    trained = [proposal for proposal in proposals.values() if not proposal.joining]
+    early = min((proposal.early for proposal in trained if proposal.early), default=None)
     if not asked:
         any_has_failed = any(proposal.failed_writes for proposal in proposals.values())
         return Agreement(writer=order[0] if any_has_failed else None, early=early)
     request = proposals[asked[0]].request
-    return Agreement(request, named_writer(request) if named_writer(request) in proposals else asked[0], early)
+    writer = named_writer(request)
+    if writer not in proposals:
+        writer = asked[0]
+    return Agreement(request, writer, early)
 
 
 def early_step(step: int, committed: int, interval: int, delay: int, step_seconds: float) -> int | None:
@@ -77,4 +81,7 @@ def early_step(step: int, committed: int, interval: int, delay: int, step_second
     """
     position = step % interval
     end = step - position + min(position, interval - delay - 1)
-    return end if end > committed and (interval - position) * step_seconds > WAIT_FOR_SYNC else None
+    seconds_to_sync = (interval - position) * step_seconds
+    if end > committed and seconds_to_sync > WAIT_FOR_SYNC:
+        return end
+    return None

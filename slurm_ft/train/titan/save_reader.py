@@ -56,6 +56,7 @@ class RankFile:
             self.state: State = torch.load(self._file, map_location="meta", weights_only=True)
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns a tensor of `state` with its data. Raises UsageError if that does not match its checksum."""
         tensor = innermost_tensor(tensor)
         start = file_offset(tensor)
         record = self._records[bisect.bisect_left(self._records, start, key=lambda record: record.header_offset) - 1]
@@ -143,21 +144,23 @@ class OpenedSave:
         return located
 
     def _infer_offsets(self, name: str, shards: list[_Shard], shape: tuple[int, ...]) -> dict[tuple[int, ...], _Shard]:
-        """Earlier releases stored no offsets. With one kind of sharding, the shards are in the order of the ranks.
+        """Does the work of `_locate` for a save of an earlier release, which stored no offsets.
 
-        FSDP on top of TP splits some tensor of each layer in two dimensions. On top of EP it leaves no such trace, but
-        takes four ranks.
+        With one kind of sharding, the shards are in the order of the ranks. Two kinds are refused: FSDP on top of TP
+        splits some tensor of each layer in two dimensions. On top of EP it leaves no such trace, but takes four ranks.
         """
         sizes = zip(shape, shards[0].tensor.shape, strict=False)
-        split = [dimension for dimension, (whole, part) in enumerate(sizes) if whole != part] or [0]
+        split = [dimension for dimension, (whole, part) in enumerate(sizes) if whole != part]
+        along = split[0] if split else 0
         located = {}
         offsets = [0] * len(shape)
         for shard in shards:
-            if offsets[split[0]] < shape[split[0]]:  # later ranks have copies
+            if offsets[along] < shape[along]:  # later ranks have copies
                 located[tuple(offsets)] = shard
-                offsets[split[0]] += shard.tensor.shape[split[0]]
-        is_ambiguous = len(split) > 1 or ("routed_experts" in name and len(located) >= 4)
-        if is_ambiguous or offsets[split[0]] != shape[split[0]]:
+                offsets[along] += shard.tensor.shape[along]
+        may_be_on_top_of_ep = "routed_experts" in name and len(located) >= 4
+        is_ambiguous = len(split) > 1 or may_be_on_top_of_ep
+        if is_ambiguous or offsets[along] != shape[along]:
             raise UsageError(
                 f"an earlier release wrote {self.folder}, and did not record how its shards form {name} {list(shape)}",
                 "if the model is the same, resume that run, and use the checkpoint of `slurm-ft save`",

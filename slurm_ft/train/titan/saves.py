@@ -112,6 +112,7 @@ def restore(trainer: TitanReplica, state: State, folder: Path, excluded: list[st
 
 
 def restore_position(trainer: TitanReplica, user: State) -> None:
+    """Loads the data positions from the `user` part of a state, or estimates them from the step if it has none."""
     if "data" in user:
         trainer.dataloader.load_state_dict(user["data"])
     else:
@@ -127,6 +128,7 @@ def _shapes(tensors: State) -> dict[str, Any]:
 
 
 def _renamed(tensors: State, like: State) -> State:
+    """Returns the tensors that `like` has, under its names and in its order."""
     canonical = {upstream.canonical_fqn(name): tensor for name, tensor in tensors.items()}
     return {name: canonical[upstream.canonical_fqn(name)] for name in like}
 
@@ -136,6 +138,7 @@ def _groups(state: State) -> list[list[Any]]:
 
 
 def _restore_fragment(fragment: Any, saved: State | None) -> bool:
+    """Loads a fragment's shared weights and outer momentum. Returns False if they do not fit, so it starts anew."""
     shared = fragment.original_parameters
     outer = fragment.outer_optimizer
     # In checkpoints of earlier releases, a fragment also has frozen parameters and those of other fragments.
@@ -173,6 +176,12 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
         raise
 
 
+def step_folders(parent: Path) -> dict[Path, int]:
+    """Returns the training step of each folder `step-<n>` in `parent`."""
+    numbers = {folder: folder.name.removeprefix("step-") for folder in parent.glob("step-*")}
+    return {folder: int(number) for folder, number in numbers.items() if number.isdigit()}
+
+
 def is_complete(folder: Path, ranks: int) -> bool:
     """Returns whether a folder is a checkpoint with the files of all ranks."""
     files = (refreshed(folder / f"rank-{rank}.pt") for rank in range(ranks))
@@ -187,7 +196,8 @@ def read(folder: Path, rank: int, ranks: int) -> State:
     except (FileNotFoundError, EOFError, RuntimeError) as failure:
         hint = f"it needs the files of {ranks} ranks; move the directory away to resume from an older checkpoint"
         raise UsageError(f"cannot read the checkpoint in {folder}: {failure}", hint) from None
-    if (saved := state.pop("ranks")) != ranks:
+    saved = state.pop("ranks")
+    if saved != ranks:
         raise UsageError(
             f"the checkpoint in {folder} was written by {saved} ranks per replica, and this job has {ranks}",
             f"resume with {saved} ranks per replica; the number of replicas may change",

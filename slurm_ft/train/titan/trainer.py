@@ -7,7 +7,6 @@ the chunked loss and the overrides. The package config/ prepares its config.
 from __future__ import annotations
 
 import contextlib
-import enum
 import logging
 import math
 import time
@@ -26,7 +25,6 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.recovery.resume import Recovery
-from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry, send
 from slurm_ft.train.titan.constant_batch import ConstantBatch
@@ -39,26 +37,15 @@ from slurm_ft.train.titan.per_step import OwnBatches, PerStep
 from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, TitanReplica
 from slurm_ft.train.titan.save_agreement import EarlySync, SaveProposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
+from slurm_ft.train.titan.start import StartMode, peers_are_ahead, probe_peers
 from slurm_ft.train.titan.storage import TitanStorage
 from slurm_ft.train.titan.sync import Contribution, SyncManager
 from slurm_ft.util.debug_log import debug
 
 logger = logging.getLogger(__name__)
 
-POLL_SECONDS = 0.05
 SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
-
-
-class StartMode(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
-    """How a replica starts."""
-
-    TOGETHER = "together"
-    """With its peers, or inside an interval that it has restored: it trains until the regular sync step."""
-    LATE = "late"
-    """Into a running training: it synchronizes, and so heals, after one training step."""
-    OVER = "over"
-    """After another replica has finished the run."""
 
 
 def _call_profiler(method: Callable[..., object], *arguments: Any) -> None:
@@ -124,6 +111,7 @@ class Trainer(TitanReplica):
     def _log_metrics(
         self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any
     ) -> None:
+        """Wraps torchtitan's `log`: keeps the loss for the next report, and logs only what belongs in the curves."""
         loss = float(global_avg_loss)
         if self.parallel_dims.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
             own = torch.tensor(loss * self.pp_has_last_stage, device=self.device)
@@ -140,35 +128,15 @@ class Trainer(TitanReplica):
     # -- start
 
     def _start_mode(self) -> StartMode:
+        """Waits until it is clear how this replica starts."""
         if self.manager is None:
             return StartMode.TOGETHER
         peer_step = self.manager.peer_step()
-        start, self._peer_sync_step = self.group.broadcast(lambda: self._probe_peers(peer_step))
-        return start
-
-    def _probe_peers(self, peer_step: int | None) -> tuple[StartMode, int]:
-        """Waits until it is clear how this replica starts. Also returns the peers' sync step, if it is late."""
-        began = time.monotonic()
-        while True:
-            if is_finished(self.info, self.config.training.steps):
-                return StartMode.OVER, 0
-            if peer_step is not None:
-                return StartMode.LATE, peer_step
-            elapsed = time.monotonic() - began
-            status = lighthouse.fetch_status(lighthouse.configured_url())
-            if status is None:
-                return StartMode.TOGETHER, 0
-            own = f"replica_{self.info.replica}:"
-            peers = {name for name in status.training if not name.startswith(own)} if donors.may_exist() else set()
-            # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
-            alive = peers & status.seen_within(elapsed)
-            if alive:
-                return StartMode.LATE, max(status.members[name] for name in alive)
-            all_arrived = len(status.replicas) >= self.info.replicas
-            timed_out = elapsed > self.config.fault_tolerance.gather_s
-            if not peers and (all_arrived or timed_out):
-                return StartMode.TOGETHER, 0
-            time.sleep(POLL_SECONDS)
+        steps = self.config.training.steps
+        gather_seconds = self.config.fault_tolerance.gather_s
+        start = self.group.broadcast(lambda: probe_peers(self.info, steps, gather_seconds, peer_step))
+        self._peer_sync_step = start.peer_sync_step
+        return start.mode
 
     def _peers_are_ahead(self) -> bool:
         """Returns whether peers have committed since this replica's restored state.
@@ -178,12 +146,7 @@ class Trainer(TitanReplica):
         manager = self.manager
         if manager is None:
             return False
-
-        def behind() -> bool:
-            status = lighthouse.fetch_status(lighthouse.configured_url())
-            return status is not None and any(status.members[name] > manager.current_step() for name in status.training)
-
-        return self.group.broadcast(behind)
+        return self.group.broadcast(lambda: peers_are_ahead(manager.current_step()))
 
     @property
     def _boundary(self) -> int:
@@ -229,15 +192,9 @@ class Trainer(TitanReplica):
             self._kept_state = KeptState(self)
             start = self._restore(start)
             self.dataloader.open()  # before peers wait for this replica
-            if isinstance(self.dataloader, MicroBatchLoader) and self.dataloader.micro_batches < self.replicas:
-                text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
-                logger.warning(text, self.dataloader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
+            self._warn_of_idle_replicas()
             logger.info("training starts at step %d, %s", self.step + 1, start.value)
-            leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
-            folder = self.config.dump_folder
-            profiler = self.config.profiler.build(global_step=self.step, base_folder=folder, leaf_folder=leaf)
-            _call_profiler(profiler.__enter__)
-            stack.push(lambda *exception: _call_profiler(profiler.__exit__, *exception))
+            profiler = self._start_profiler(stack)
             if start == StartMode.LATE:
                 self._join_at_next_sync()
             finished = self._loop(start, profiler)
@@ -246,9 +203,24 @@ class Trainer(TitanReplica):
         self._storage.wait()
         self.group.barrier()  # rank 0 serves the replica's store, and must not leave first
 
+    def _warn_of_idle_replicas(self) -> None:
+        loader = self.dataloader
+        if isinstance(loader, MicroBatchLoader) and loader.micro_batches < self.replicas:
+            text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
+            logger.warning(text, loader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
+
+    def _start_profiler(self, stack: contextlib.ExitStack) -> Any:
+        """Returns torchtitan's profiler, which runs until `stack` closes."""
+        leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
+        folder = self.config.dump_folder
+        profiler = self.config.profiler.build(global_step=self.step, base_folder=folder, leaf_folder=leaf)
+        _call_profiler(profiler.__enter__)
+        stack.push(lambda *exception: _call_profiler(profiler.__exit__, *exception))
+        return profiler
+
     def _restore(self, start: StartMode) -> StartMode:
         """Loads the kept state or a checkpoint, unless a peer will heal this replica. Returns how it then starts."""
-        recovery = self._storage.recovery()
+        recovery = self._storage.loader.recovery()
         if self._kept_state.restore(recovery.step):
             continues_interval = start == StartMode.LATE and not self._peers_are_ahead()
             return StartMode.TOGETHER if continues_interval else start
@@ -272,11 +244,12 @@ class Trainer(TitanReplica):
         self.resume_token_count()
         self.set_schedules(self.step)
         self.committed_step = self.step
-        self.step_offset = self._boundary - (self.manager.current_step() if self.manager else 0) * self.interval
+        sync_steps = self.manager.current_step() if self.manager else 0
+        self.step_offset = self._boundary - sync_steps * self.interval
 
     def _resume(self) -> bool:
         """Loads the newest checkpoint when no peer could heal this replica. Returns whether there was one."""
-        recovery = self._storage.recovery()
+        recovery = self._storage.loader.recovery()
         if recovery.step < max(self.step, 1):
             return False
         self._load(recovery)
@@ -327,7 +300,8 @@ class Trainer(TitanReplica):
         if not resumed and not manager.data_ended:
             # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
             # in a second quorum are assumed to be in their first interval.
-            self._align(all_restarted=self._found_no_donor and self._peer_sync_step >= manager.current_step())
+            all_restarted = self._found_no_donor and self._peer_sync_step >= manager.current_step()
+            self._align(all_restarted)
             self.step = min(self.step, self.config.training.steps)
             self._enter_interval()
         self._heals_before_sync = self.heal_count()
@@ -335,18 +309,24 @@ class Trainer(TitanReplica):
         return resumed
 
     def _handle_failed_commit(self) -> None:
-        """Rolls back to the last commit. LocalSGD cannot roll back, and schedules the sync step again instead."""
-        can_roll_back = self.sync is None or bool(fragments(self.sync))  # per-step training, or DiLoCo
-        if can_roll_back:
-            if self._was_healed:
-                self.committed_step = self._boundary_before  # roll back to the same step as the donor
-            logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
-            self.step = self.committed_step
-            if len(fragments(self.sync)) <= 1:  # otherwise the other fragments keep what they learned from this data
-                self.dataloader.rewind()
-            self._enter_interval()
-            return
-        # LocalSGD keeps its local weights, so repeat the sync step without training further.
+        is_local_sgd = self.sync is not None and not fragments(self.sync)
+        if is_local_sgd:
+            self._schedule_sync_again()
+        else:
+            self._roll_back()
+
+    def _roll_back(self) -> None:
+        """Returns to the training step of the last commit, in per-step mode or with DiLoCo."""
+        if self._was_healed:
+            self.committed_step = self._boundary_before  # roll back to the same step as the donor
+        logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
+        self.step = self.committed_step
+        if len(fragments(self.sync)) <= 1:  # otherwise the other fragments keep what they learned from this data
+            self.dataloader.rewind()
+        self._enter_interval()
+
+    def _schedule_sync_again(self) -> None:
+        """Makes the loop repeat the sync step without training further, because LocalSGD keeps its local weights."""
         logger.warning("step %d was not committed; retrying its sync step", self.step)
         SyncView(self.sync).local_step = self.interval - 1
         self._kept_state.pending = True
@@ -383,7 +363,8 @@ class Trainer(TitanReplica):
         healed = heals > self.heals_seen
         self.heals_seen = heals
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
-        report(self.step, None if healed or self._late else self._last_loss, phase="train")
+        has_own_loss = not healed and not self._late
+        report(self.step, self._last_loss if has_own_loss else None, phase="train")
 
     @property
     def _has_voted(self) -> bool:
@@ -404,10 +385,12 @@ class Trainer(TitanReplica):
 
     def _sync_if_asked(self, step_seconds: float) -> None:
         """Synchronizes early if a stop, the time limit or `slurm-ft save` is waiting for a checkpoint."""
-        if self.sync is None or self._has_voted or self._late:
+        may_sync_early = self.sync is not None and not self._has_voted and not self._late
+        if not may_sync_early:
             return
         end = early_step(self.step, self.committed_step, self.interval, SyncView(self.sync).delay, step_seconds)
-        if step := self.group.broadcast(lambda: end if self._storage.requested else None):
+        step = self.group.broadcast(lambda: end if self._storage.requested else None)
+        if step:
             logger.info("a checkpoint was requested; synchronizing early at step %d", self.step)
             self._early = EarlySync(step, max(len(fragments(self.sync)) - 1, 0))
             self._sync_now()
@@ -439,15 +422,13 @@ class Trainer(TitanReplica):
         if not self._has_voted:
             return False
         self._syncs_seen = manager.syncs
-        resumed = False
-        if manager.committed:
-            resumed = self._handle_commit(manager)
-        else:
-            self._handle_failed_commit()
-        # A donor may send its scheduler before or after stepping it, so derive the schedule from the step.
-        self.set_schedules(self.step)
+        # A donor may send its scheduler before or after stepping it, so both paths derive the schedule from the step.
         if not manager.committed:
+            self._handle_failed_commit()
+            self.set_schedules(self.step)
             return True
+        resumed = self._handle_commit(manager)
+        self.set_schedules(self.step)
         early = manager.agreement.early
         if early and early.remaining:  # the checkpoint needs the other fragments synchronized too
             self._early = EarlySync(early.step, early.remaining - 1)
@@ -472,7 +453,8 @@ class Trainer(TitanReplica):
         if healed and sync_steps > 1:
             # In a retry, the donor's state may date from the start of its all-reduce, before the boundary.
             self.step = self._boundary_before + self.interval
-        if early := self.manager.agreement.early:
+        early = self.manager.agreement.early
+        if early:
             self.step = early.step
         step_is_right = self.sync is None or alone or all_restarted or healed or early
         if step_is_right:
@@ -493,33 +475,41 @@ class Trainer(TitanReplica):
 
     @property
     def _last_interval(self) -> range:
-        """The training steps of the last commit. Checkpoints and validation that fall on one of them run after the
-        commit, when the replicas are equal."""
+        """The training steps of the last commit.
+
+        Checkpoints and validation that fall on one of them run after the commit, when the replicas are equal.
+        """
         return range(self._boundary_before + 1, self.step + 1)
 
     def _after_commit(self, data_ended: bool) -> None:
         """Reports the progress, and saves and validates if that is due. The first call also sets the timeouts."""
         if not self._warm:
             self._warm = True
-            timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
-            if self.sync is None and self.replicas > 1:
-                # These collectives queue behind those between replicas, so one hung peer would end all healthy ranks.
-                timeout = max(timeout, STORAGE_TIMEOUT)
-                logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
-            dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
+            self._set_training_timeouts()
             self._storage.publish_size()
         self._data_ended = data_ended
-        report(tokens=self.dataloader.tokens[self.manager.replica if self.manager else 0])
-        if self.should_continue_training():
-            job_may_end = self.manager is not None and self.manager.agreement.request  # after the requested checkpoint
-            is_new_quorum = self._counted_quorum != self._logged_quorum
-            if job_may_end or is_new_quorum:
-                self._report_batches()
-            self._storage.save_if_due(self._last_interval)
-            self._validate_if_due()
-            if self.dataloader.backlog:
-                self.dataloader.open()
-                self.group.barrier()  # the model's collectives would time out sooner
+        replica = self.manager.replica if self.manager else 0
+        report(tokens=self.dataloader.tokens[replica])
+        if not self.should_continue_training():
+            return
+        job_may_end = self.manager is not None and self.manager.agreement.request  # after the requested checkpoint
+        is_new_quorum = self._counted_quorum != self._logged_quorum
+        if job_may_end or is_new_quorum:
+            self._report_batches()
+        self._storage.save_if_due(self._last_interval)
+        self._validate_if_due()
+        if self.dataloader.backlog:
+            self.dataloader.open()
+            self.group.barrier()  # the model's collectives would time out sooner
+
+    def _set_training_timeouts(self) -> None:
+        """Gives the model's collectives their timeout for the time after compilation."""
+        timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
+        if self.sync is None and self.replicas > 1:
+            # These collectives queue behind those between replicas, so one hung peer would end all healthy ranks.
+            timeout = max(timeout, STORAGE_TIMEOUT)
+            logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
+        dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
 
     def _report_batches(self) -> None:
         """Corrects the count of observe/work.py, which assumes that each member of a quorum trains whole intervals."""

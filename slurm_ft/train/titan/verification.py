@@ -31,9 +31,10 @@ def tensors(trainer: TitanReplica, with_shared: bool) -> dict[str, torch.Tensor]
     parts = fragments(trainer.sync)
     optimizers = {"inner": trainer.state.optimizers, "outer": [part.outer_optimizer for part in parts]}
     result = named_tensors(parameter_names(trainer), optimizers)
-    for part in parts if with_shared else ():
-        shared = part.original_parameters.items()
-        result |= {f"{SHARED}{upstream.canonical_fqn(name)} of fragment {part.index}": t for name, t in shared}
+    if with_shared:
+        for part in parts:
+            for name, tensor in part.original_parameters.items():
+                result[f"{SHARED}{upstream.canonical_fqn(name)} of fragment {part.index}"] = tensor
     return result
 
 

@@ -97,6 +97,7 @@ def save_size(folder):
     trainer.group.collect = lambda size: [size, 1000]
     storage = mock.Mock(_trainer=trainer, _info=RankInfo(run=folder))
     trainer._storage.publish_size = partial(TitanStorage.publish_size, storage)
+    trainer._set_training_timeouts = partial(Trainer._set_training_timeouts, trainer)
     with mock.patch.object(dist_utils, "set_pg_timeouts"):
         Trainer._after_commit(trainer, False)
     wait_until(paths.sharded_save_bytes.exists)

@@ -885,7 +885,7 @@ def rank_info() -> None:
 def starts() -> None:
     """A member of the last quorum counts as training only after a new heartbeat."""
     from slurm_ft.train.replicas import lighthouse
-    from slurm_ft.train.titan import trainer as titan_trainer
+    from slurm_ft.train.titan import start as titan_start
 
     now = 0.0
 
@@ -893,10 +893,7 @@ def starts() -> None:
         nonlocal now
         now += seconds
 
-    titan_trainer.time = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
-    config = SimpleNamespace(
-        training=SimpleNamespace(steps=9), fault_tolerance=SimpleNamespace(gather_s=20.0)
-    )  # fmt: skip
+    titan_start.time = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
     info = RankInfo.from_environ({"REPLICA_GROUP_ID": "0", "NUM_REPLICA_GROUPS": "2"})
 
     def start(last_heartbeat: Callable[[], float]) -> tuple[str, float]:
@@ -906,18 +903,18 @@ def starts() -> None:
         lighthouse.fetch_status = lambda url: lighthouse.LighthouseStatus(
             {"replica_1:old": 3}, {**beats, "replica_1:old": now - last_heartbeat()}
         )
-        return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config), None), now
+        return titan_start.probe_peers(info, steps=9, gather_seconds=20.0, peer_step=None), now
 
     dead = start(lambda: -0.01)
-    assert dead[0] == ("together", 0) and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_trainer.POLL_SECONDS
+    assert dead[0] == ("together", 0) and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_start.POLL_SECONDS
     alive = start(lambda: now - 0.03)
-    assert alive[0] == ("late", 3) and alive[1] <= titan_trainer.POLL_SECONDS
+    assert alive[0] == ("late", 3) and alive[1] <= titan_start.POLL_SECONDS
     assert start(lambda: -5.0) == (("together", 0), 0.0)
     # A peer that has restarted too has the ID and the heartbeat of one that trains.
-    titan_trainer.donors = SimpleNamespace(may_exist=lambda: False)
+    titan_start.donors = SimpleNamespace(may_exist=lambda: False)
     assert start(lambda: now - 0.03) == (("together", 0), 0.0)
     # So has this replica itself, also where no controller can tell.
-    titan_trainer.donors = SimpleNamespace(may_exist=lambda: True)
+    titan_start.donors = SimpleNamespace(may_exist=lambda: True)
     info = RankInfo.from_environ({"REPLICA_GROUP_ID": "1", "NUM_REPLICA_GROUPS": "2"})
     assert start(lambda: now - 0.03) == (("together", 0), 0.0)
 

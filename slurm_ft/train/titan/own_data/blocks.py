@@ -40,7 +40,10 @@ class Block:
     """The fraction of its records that this rank takes, where ranks share a block that cannot be cut."""
 
     def takes(self, record: int) -> bool:
-        """Multiples of the golden ratio spread evenly over any fractions, however many records there are."""
+        """Returns whether the record with this index belongs to this rank.
+
+        Multiples of the golden ratio spread evenly over any fractions, however many records there are.
+        """
         return self.share[0] <= (0.5 + record * GOLDEN_RATIO) % 1 < self.share[1]
 
     def order(self, salt: str | None) -> tuple[str, str, int]:
@@ -51,6 +54,7 @@ class Block:
 
 
 def blocks_of_rank(files: Sequence[DataFile], rank: int, ranks: int) -> list[Block]:
+    """Returns the blocks that a rank reads."""
     formats: dict[tuple[str, bool], list[DataFile]] = {}
     for file in files:  # sizes are comparable only within a format
         formats.setdefault((file.kind, file.is_compressed), []).append(file)
@@ -64,6 +68,7 @@ def blocks_of_rank(files: Sequence[DataFile], rank: int, ranks: int) -> list[Blo
 
 
 def _cut(file: DataFile, total: int, ranks: int) -> list[Block]:
+    """Cuts a file into blocks. `total` is the size of all files of its format."""
     whole = Block(file, file.size)
     if file.kind == "parquet" and file.size * MAX_FOOTERS >= total:
         return row_groups(whole)
@@ -72,9 +77,16 @@ def _cut(file: DataFile, total: int, ranks: int) -> list[Block]:
     size = max(BLOCK_BYTES[file.kind], total // MAX_BLOCKS)
     size = max(min(size, total // (ranks * BLOCKS_PER_RANK)), MIN_BLOCK_BYTES)
     size = 2 ** (size - 1).bit_length()  # stays the same when a record is corrected
-    if file.size <= size or not file.has_lines or file.head()[1].startswith("utf-16"):
+    if file.size <= size or not _can_cut_at_bytes(file):
         return [whole]
     return [Block(file, min(size, file.size - start), start) for start in range(0, file.size, size)]
+
+
+def _can_cut_at_bytes(file: DataFile) -> bool:
+    if not file.has_lines:
+        return False
+    _, encoding = file.head()
+    return not encoding.startswith("utf-16")
 
 
 def row_groups(block: Block) -> list[Block]:
@@ -94,6 +106,7 @@ def row_groups(block: Block) -> list[Block]:
 
 
 def _part(line: list[Block], rank: int, ranks: int) -> Iterator[Block]:
+    """Yields a rank's part of the lined-up blocks. It cuts or shares the blocks at both ends."""
     total = sum(block.size for block in line)
     offset = 0
     for block in line:

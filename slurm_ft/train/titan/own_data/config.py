@@ -39,6 +39,7 @@ def set_path(loader: Any, path: str) -> None:
 
 
 def _csv_options(train: list[files.DataFile]) -> dict[str, str]:
+    """Returns the options with which `datasets` reads these files. Raises UsageError if their separators differ."""
     separators = set()
     for file in train:
         if file.kind == "csv":
@@ -51,22 +52,29 @@ def _csv_options(train: list[files.DataFile]) -> dict[str, str]:
 
 
 def _check_chat_formats(path: str, train: list[files.DataFile]) -> None:
-    if len(kinds := sorted({file.kind for file in train})) > 1:
+    """Raises UsageError unless `datasets` can read all these files for a chat loader."""
+    kinds = sorted({file.kind for file in train})
+    if len(kinds) > 1:
         hint = "pass one file, or a folder with one format"
         raise UsageError(f"{path} mixes {' and '.join(kinds)} files, but this config reads only one format", hint)
     if kinds == ["archive"]:
         raise UsageError(f"this config cannot read the archive {train[0].path}", "unpack it, and pass the folder")
     for file in train:
-        if (package := CODEC_PACKAGES.get(file.path.suffix.lower())) and not find_spec(package):
+        package = CODEC_PACKAGES.get(file.path.suffix.lower())
+        if package and not find_spec(package):
             hint = f"decompress it, or run `pip install {package}`"
             raise UsageError(f"this config needs the package {package} to read {file.path}", hint)
 
 
 def _is_repository(loader: Any, path: Path) -> bool:
     """Returns whether `datasets` can load `path` in place of a chat loader's dataset. Only a README defines subsets."""
-    card = path / "README.md"
-    has_subset = not upstream.subset(loader) or (card.is_file() and b"config_name" in card.read_bytes())
-    return upstream.reads_repository(loader) and path.is_dir() and has_subset
+    if upstream.subset(loader) and not _defines_subsets(path / "README.md"):
+        return False
+    return upstream.reads_repository(loader) and path.is_dir()
+
+
+def _defines_subsets(card: Path) -> bool:
+    return card.is_file() and b"config_name" in card.read_bytes()
 
 
 def use_files(config: Any, path: str, column: str | None, seed: int | None, is_thorough: bool) -> None:
@@ -76,13 +84,16 @@ def use_files(config: Any, path: str, column: str | None, seed: int | None, is_t
         _replace_loaders(config, getattr(loader, "dataset_path", path), column or "text", is_thorough)
         if seed is not None and not hasattr(loader, "seed"):
             config.dataloader.seed = seed
-    elif column:
+        return
+    if column:
         raise UsageError("--dataset-column does not apply to this config, which chooses its own columns", "remove it")
-    elif (to_messages := upstream.chat_function(loader)) and not upstream.reads_repository(loader):
+    to_messages = upstream.chat_function(loader)
+    if to_messages and not upstream.reads_repository(loader):
         _check(files.find(Path(path), "").train, lambda block: records.records(block, to_messages, _fail), is_thorough)
 
 
 def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> None:
+    """Gives the training a FileLoader, and also a validation that would read C4, and checks their files."""
     splits = files.find(Path(path), column)
     if extras := upstream.packing_extras(config.dataloader):
         warn("packing_extras", f"the loader for --dataset-path ignores dataloader.{' and '.join(extras)}")
@@ -97,19 +108,37 @@ def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> 
         unused = splits.validation + unused
     if wants_c4 and not splits.validation:
         warn("hub_validation", f"{path} has no validation files, so validation reads C4 from the Hugging Face Hub")
-    if unused:
-        names = ", ".join(file.name for file in unused[:NAMED_FILES])
-        more = f" and {len(unused) - NAMED_FILES} more" if len(unused) > NAMED_FILES else ""
-        warn("unused_files", f"not training on these files of {path}: {names}{more}")
-    for archive in [file for file in splits.train if file.kind == "archive"][:LISTED_ARCHIVES]:
-        if held_out := [name for name in archive.members() if files.split_of(name) in ("validation", "test")]:
-            warn("held_out", f"training on all of {archive.path}, even {held_out[0]}; unpack it to leave that out")
-    if large := [file for file in splits.train if file.is_compressed and file.size > LARGE_COMPRESSED_BYTES]:
-        warn("slow_resume", f"a restart may need minutes to find its place in {large[0].path}; split or decompress it")
+    _warn_of_unused_files(path, unused)
+    _warn_of_held_out_members(splits.train)
+    _warn_of_slow_resume(splits.train)
     _check(used, lambda block: records.read(block, column, None, _fail), is_thorough)
 
 
+def _warn_of_unused_files(path: str, unused: list[files.DataFile]) -> None:
+    if not unused:
+        return
+    names = ", ".join(file.name for file in unused[:NAMED_FILES])
+    if len(unused) > NAMED_FILES:
+        names += f" and {len(unused) - NAMED_FILES} more"
+    warn("unused_files", f"not training on these files of {path}: {names}")
+
+
+def _warn_of_held_out_members(train: list[files.DataFile]) -> None:
+    archives = [file for file in train if file.kind == "archive"]
+    for archive in archives[:LISTED_ARCHIVES]:
+        held_out = [name for name in archive.members() if files.split_of(name) in ("validation", "test")]
+        if held_out:
+            warn("held_out", f"training on all of {archive.path}, even {held_out[0]}; unpack it to leave that out")
+
+
+def _warn_of_slow_resume(train: list[files.DataFile]) -> None:
+    large = [file for file in train if file.is_compressed and file.size > LARGE_COMPRESSED_BYTES]
+    if large:
+        warn("slow_resume", f"a restart may need minutes to find its place in {large[0].path}; split or decompress it")
+
+
 def _file_loader(loader: Any, path: str, column: str, split: str) -> Any:
+    """Returns the config of a FileLoader that takes the place of `loader`."""
     return convert(
         FileLoader.Config,
         loader,
@@ -134,9 +163,12 @@ def _check(data: list[files.DataFile], read: Callable[[Block], Iterator[Any]], i
             blocks = row_groups(Block(file, file.size))
             yield from itertools.islice(itertools.chain.from_iterable(map(read, blocks)), each)
 
-    if not sum(1 for _ in itertools.islice(contents(None), START_RECORDS)):
+    first_records = sum(1 for _ in itertools.islice(contents(None), START_RECORDS))
+    if not first_records:
         raise UsageError(f"{data[0].path} has no text", files.FORMATS_HINT)
+    if not is_thorough:
+        return
     deadline = time.monotonic() + CHECK_SECONDS
-    for _ in itertools.chain(contents(1), contents(None)) if is_thorough else ():
+    for _ in itertools.chain(contents(1), contents(None)):
         if time.monotonic() > deadline:
             return

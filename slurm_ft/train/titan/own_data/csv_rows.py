@@ -56,7 +56,7 @@ def matching_name(column: str | None, names: Iterable[str]) -> str | None:
 
 
 def separator_of(file: files.DataFile, column: str | None) -> str:
-    """Takes semicolons only for a header that is of no use with commas."""
+    """Returns a file's separator. It is a semicolon only if the header is of no use with commas."""
     if file.format_suffix == ".tsv":
         return "\t"
     header = file.head()[0].lstrip().splitlines()[:1]
@@ -64,8 +64,10 @@ def separator_of(file: files.DataFile, column: str | None) -> str:
     with_semicolons = next(csv.reader(header, delimiter=";"), [])
     if matching_name(column, with_commas):
         return ","
-    is_undivided = len(with_commas) == 1 < len(with_semicolons)
-    return ";" if matching_name(column, with_semicolons) or is_undivided else ","
+    if matching_name(column, with_semicolons):
+        return ";"
+    only_semicolons_divide = len(with_commas) == 1 and len(with_semicolons) > 1
+    return ";" if only_semicolons_divide else ","
 
 
 def checked(file: files.DataFile, rows: Iterable[Any], separator: str, chunk: int, column: str | None) -> Iterator[Any]:
@@ -77,11 +79,12 @@ def checked(file: files.DataFile, rows: Iterable[Any], separator: str, chunk: in
     faults = _faults(file, separator, column)
     while ahead := list(itertools.islice(faults, chunk)):  # before pandas loads these rows
         for fault, row in zip(ahead, remaining, strict=False):
-            yield fault or row
+            yield row if fault is None else fault
     yield from remaining
 
 
 def _faults(file: files.DataFile, separator: str, column: str | None) -> Iterator[files.BadRecord | None]:
+    """Yields for each row after the header its fault, or None. Raises UsageError for a row with too many fields."""
     rows = _rows(file, separator)
     header = next(rows, None)
     if header is None:
@@ -95,11 +98,11 @@ def _faults(file: files.DataFile, separator: str, column: str | None) -> Iterato
     for row in itertools.chain(sample, rows):
         if len(row.fields) > width:
             raise UsageError(f"{file.path}, line {row.line}: {_describe_width(row, header)}", QUOTING_HINT)
-        lacks_text = position is not None and len(row.fields) <= position and not row.is_empty
+        ends_before_column = position is not None and len(row.fields) <= position
         if _has_harmful_quote(row, separator, width, position):
             cause = f"a field starts with a quote, but does not end with its closing quote (from line {row.line})"
             yield files.BadRecord(cause, QUOTING_HINT)
-        elif lacks_text:
+        elif ends_before_column and not row.is_empty:
             cause = f"{_describe_width(row, header)}, as after an unquoted line break (line {row.line})"
             yield files.BadRecord(cause, QUOTING_HINT)
         else:
@@ -122,6 +125,7 @@ def _describe_width(row: _Row, header: _Row) -> str:
 
 
 def _rows(file: files.DataFile, separator: str) -> Iterator[_Row]:
+    """Yields the rows that pandas reads too, beginning with the header."""
     lines: list[str] = []  # of the current row
     number = 1  # of its first line
 
@@ -129,7 +133,9 @@ def _rows(file: files.DataFile, separator: str) -> Iterator[_Row]:
         length = 0
         with file.open() as stream:
             for line in files.bounded_lines(io.TextIOWrapper(stream, "utf-8-sig", newline="")):
-                length = len(line) + (length if lines else 0)
+                if not lines:  # a new row begins
+                    length = 0
+                length += len(line)
                 if length > files.MAX_RECORD_LENGTH:
                     raise files.too_long(f"{file.path}, line {number}")
                 lines.append(line)
@@ -146,7 +152,9 @@ def _rows(file: files.DataFile, separator: str) -> Iterator[_Row]:
 
 def _count_row_names(file: files.DataFile, header: _Row, sample: Sequence[_Row], separator: str) -> int:
     """Returns how many fields precede those that the header names. Raises UsageError if that is in doubt."""
-    extra = len(sample[0].fields) - len(header.fields) if sample else 0
+    if not sample:
+        return 0
+    extra = len(sample[0].fields) - len(header.fields)
     rows = [row for row in sample if not row.is_empty]
     have_same_width = all(len(row.fields) == len(sample[0].fields) for row in rows)
     if extra <= 0 or not have_same_width:
@@ -167,15 +175,24 @@ def _start_with_names(rows: Sequence[_Row], header: _Row, separator: str, extra:
         return True
 
     are_numbered = all(NUMBER_OR_DATE.fullmatch(row.fields[0]) for row in rows)
+    if not are_numbered:
+        return False
     has_cut_sentence = separator != "\t" and any(field.startswith(" ") for row in rows for field in row.fields)
+    if has_cut_sentence:
+        return False
+    if not ID_COLUMN.fullmatch(header.fields[0]):
+        return True
     # The numbers may be the header's first column, unless that has other values that can be IDs.
     other_ids = {row.fields[extra] for row in rows if " " not in row.fields[extra]}
-    are_own_column = bool(ID_COLUMN.fullmatch(header.fields[0])) and not _can_be_ids(other_ids, len(rows))
-    return are_numbered and not has_cut_sentence and not are_own_column
+    return _can_be_ids(other_ids, len(rows))
 
 
 def _can_be_ids(values: set[str], rows: int) -> bool:
-    return bool(values) and (all(map(str.isdigit, values)) or len(values) == rows > 1)
+    """Returns whether the distinct values of a column are all numbers, or differ in each of several rows."""
+    if not values:
+        return False
+    are_unique = rows > 1 and len(values) == rows
+    return are_unique or all(map(str.isdigit, values))
 
 
 def _has_harmful_quote(row: _Row, separator: str, width: int, position: int | None) -> bool:
@@ -186,7 +203,10 @@ def _has_harmful_quote(row: _Row, separator: str, width: int, position: int | No
     for index, field in enumerate(row.fields):
         written = separator.join(itertools.islice(pieces, field.count(separator) + 1))
         is_stray = written.startswith('"') and not QUOTED_FIELD.fullmatch(written)
-        has_swallowed = "\n" in field or "\r" in field or (separator in field and len(row.fields) < width)
-        if is_stray and (has_swallowed or position in (None, index)):
+        if not is_stray:
+            continue
+        swallowed_a_row = "\n" in field or "\r" in field
+        swallowed_a_field = separator in field and len(row.fields) < width
+        if swallowed_a_row or swallowed_a_field or position in (None, index):
             return True
     return False

@@ -76,7 +76,7 @@ def bounded_lines(stream: io.TextIOWrapper) -> Iterator[str]:
 
 @dataclass(frozen=True)
 class DataFile:
-    """`name` is the path within the dataset, which stays the same when the dataset is moved."""
+    """A file of a dataset. `name` is its path within the dataset, which stays the same when that is moved."""
 
     path: Path
     name: str
@@ -125,7 +125,7 @@ class DataFile:
 
 @dataclass(frozen=True)
 class Splits:
-    """`unused` are data files that belong to neither split."""
+    """The files of a dataset by their use. `unused` are data files that belong to neither split."""
 
     train: list[DataFile]
     validation: list[DataFile]
@@ -143,7 +143,7 @@ def _kind(path: Path) -> str:
 
 @functools.cache  # loaders are built again after a heal, and must divide the same files
 def find(path: Path, column: str) -> Splits:
-    """Raises UsageError if there is nothing to train on."""
+    """Returns the data files of a folder, or a single file. Raises UsageError if there is nothing to train on."""
     try:
         if path.is_dir():
             splits = _by_card(path) or _by_name(_describe(path, list(_walk(path))), column)
@@ -157,12 +157,14 @@ def find(path: Path, column: str) -> Splits:
 
 
 def _describe(folder: Path, paths: list[Path]) -> list[DataFile]:
+    """Returns the files that have a known format and are not empty, in the order of their paths."""
     known = sorted(filter(_kind, set(paths)))
     files = (DataFile(path, os.path.relpath(path, folder), path.stat().st_size) for path in known)
     return [file for file in files if file.size]
 
 
 def _walk(folder: Path) -> Iterator[Path]:
+    """Yields the files below a folder that may hold data."""
     for path in folder.iterdir():
         if path.name.startswith((".", "__", "lost+found")) or NOT_DATA.fullmatch(path.name):
             continue
@@ -175,11 +177,19 @@ def _walk(folder: Path) -> Iterator[Path]:
             yield from _walk(path)
 
 
+def _card_header(card: Path) -> str | None:
+    """Returns the YAML header of a README, if it has one."""
+    if not card.is_file():
+        return None
+    match = re.match(r"\s*---\n(.*?)\n---", card.read_text("utf-8-sig", "replace"), re.DOTALL)
+    return match[1] if match else None
+
+
 def _by_card(folder: Path) -> Splits | None:
     """Returns the files that the header of a Hugging Face dataset's README lists, if it does."""
     card = folder / "README.md"
-    header = card.is_file() and re.match(r"\s*---\n(.*?)\n---", card.read_text("utf-8-sig", "replace"), re.DOTALL)
-    if not header or not re.search(r"^configs:", header[1], re.MULTILINE):
+    header = _card_header(card)
+    if header is None or not re.search(r"^configs:", header, re.MULTILINE):
         return None
 
     def preference(subset: dict[str, Any]) -> tuple[bool, bool]:
@@ -191,7 +201,7 @@ def _by_card(folder: Path) -> Splits | None:
         return _describe(folder, [base / name for name in names])
 
     try:
-        for subset in sorted(yaml.safe_load(header[1])["configs"], key=preference, reverse=True):
+        for subset in sorted(yaml.safe_load(header)["configs"], key=preference, reverse=True):
             patterns = sanitize_patterns(subset.get("data_files", []))
             base = folder / subset.get("data_dir", "")
             if train := matching(base, patterns.get("train", [])):  # a download often has only one subset
@@ -202,8 +212,12 @@ def _by_card(folder: Path) -> Splits | None:
 
 
 def split_of(name: str) -> str:
-    words = re.split(r"[-._/\d]", name.lower())
-    return next((split for word in words for split, keywords in SPLIT_WORDS.items() if word in keywords), "unnamed")
+    """Returns the first split that a word of this path names, or else "unnamed"."""
+    for word in re.split(r"[-._/\d]", name.lower()):
+        for split, keywords in SPLIT_WORDS.items():
+            if word in keywords:
+                return split
+    return "unnamed"
 
 
 def _may_be_metadata(file: DataFile) -> bool:

@@ -87,13 +87,17 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         self._position = Position(**state_dict)
 
     def __iter__(self) -> Iterator[Any]:
-        """A segment is the tokens of a document within one sequence, and one more as the last label."""
+        """Packs the documents into batches of segments.
+
+        A segment is the tokens of a document within one sequence, and one more as the last label.
+        """
         segments: list[list[int]] = []
         room = 0  # in the last segment
         used = 0
         for tokens, follows in self._epochs():
             position = self._position
-            room = room if follows else 0
+            if not follows:
+                room = 0
             while position.token < len(tokens) - 1:
                 if not room:
                     if not self._packer.room(used, len(segments)):
@@ -118,13 +122,14 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
             warn("padding", f"{cause}; raise --dataloader.max_num_documents")
 
     def _epochs(self) -> Iterator[tuple[list[int], bool]]:
+        """Yields what `_rest_of_epoch` does, for one pass over the data or for ever."""
         while self._repeats or not self._position.epoch:
             epoch = self._position.epoch
-            is_barren = self._position == Position(epoch)
+            has_no_tokens = self._position == Position(epoch)  # only a whole pass can show that
             for tokens, follows in self._rest_of_epoch():
-                is_barren &= len(tokens) < 2
+                has_no_tokens &= len(tokens) < 2
                 yield tokens, follows
-            if is_barren and self._repeats:
+            if has_no_tokens and self._repeats:
                 refuse(f"{self._config.dataset_path} has no tokens for this rank", "check the data and the tokenizer")
             if self._repeats and not epoch:
                 logger.warning("this rank has read its part of %s, and repeats it", self._config.dataset_path)
@@ -141,12 +146,14 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
                 continue
             if key > self._position.block:
                 self._position = Position(epoch, key)
-            for piece in itertools.islice(self._read(block, key[0] or None), self._position.piece, None):
+            block_salt = None if salt is None else key[0]
+            for piece in itertools.islice(self._read(block, block_salt), self._position.piece, None):
                 tokens = self._encode(piece)
                 if piece.follows and self._position.previous is not None:
                     tokens.insert(0, self._position.previous)
                 yield tokens, piece.follows
-                self._position = Position(epoch, key, self._position.piece + 1, previous=tokens[-1] if tokens else None)
+                last_token = tokens[-1] if tokens else None
+                self._position = Position(epoch, key, self._position.piece + 1, previous=last_token)
 
     def _read(self, block: Block, salt: str | None) -> Iterator[records.DocumentPiece]:
         try:
@@ -167,6 +174,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         warn("bad_record", f"skipped {bad.message}; the ranks' logs name any further bad records")
 
     def _encode(self, piece: records.DocumentPiece) -> list[int]:
+        """Tokenizes a piece, with special tokens only at the start and the end of its document."""
         tokens: list[int] = self._tokenizer.encode(piece.text, add_bos=piece.starts, add_eos=piece.ends)
         if not piece.starts and tokens[:1] == self._forced[:1]:
             del tokens[:1]

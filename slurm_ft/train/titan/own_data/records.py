@@ -60,7 +60,9 @@ def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecor
             yield from _text_pieces(block, on_bad)
         return
     texts = records(block, lambda record: _text_of(record, column, block.file), on_bad, column)
-    for text in texts if salt is None else _shuffled(texts, random.Random(salt)):
+    if salt is not None:
+        texts = _shuffled(texts, random.Random(salt))
+    for text in texts:
         start = 0
         while start < len(text):
             end = _piece_end(text, start)
@@ -85,6 +87,7 @@ def records(
 
 @contextlib.contextmanager
 def naming_damage(file: DataFile) -> Iterator[None]:
+    """Turns the errors of a damaged file into a UsageError that names it."""
     try:
         yield
     except MemoryError:
@@ -99,6 +102,7 @@ def naming_damage(file: DataFile) -> Iterator[None]:
 
 
 def _rows(block: Block, column: str | None) -> Iterator[Any]:
+    """Yields each row of a block: a line of JSON, a dict, or a BadRecord."""
     path = block.file.path
     if block.file.has_lines:
         with _open_text(block) as lines:
@@ -137,7 +141,8 @@ def _in_lower_case(file: DataFile) -> Iterator[Path]:
 def _rows_of_datasets(file: DataFile, path: Path, column: str | None) -> Any:
     builder = datasets.load_dataset_builder(str(path.parent), data_files=glob.escape(path.name))
     config = builder.config
-    if file.kind != "csv" or builder.name != "csv" or _has_own_dialect(config):
+    is_csv = file.kind == "csv" and builder.name == "csv"
+    if not is_csv or _has_own_dialect(config):
         return builder.as_streaming_dataset("train")
     if config.sep == ",":
         config.sep = csv_rows.separator_of(file, column)
@@ -168,7 +173,10 @@ def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
 
 
 def _text_of(record: dict[str, Any], column: str, file: DataFile) -> str:
-    """Returns '' for a table's empty cell. pandas also reads words such as `N/A` as one."""
+    """Returns the text of a record. Raises KeyError if it lacks the column, and BadRecord if that holds no text.
+
+    A table's empty cell is an empty text. pandas also reads words such as `N/A` as one.
+    """
     is_table = file.kind != "json"
     if is_table and column not in record:
         column = csv_rows.matching_name(column, record) or column
@@ -186,6 +194,7 @@ def _text_of(record: dict[str, Any], column: str, file: DataFile) -> str:
 
 
 def _shuffled(texts: Iterator[str], dice: random.Random) -> Iterator[str]:
+    """Shuffles the texts within windows of SHUFFLE_LENGTH characters, and leaves out the empty ones."""
     window: list[str] = []
     length = 0
     for text in filter(None, texts):
@@ -199,7 +208,7 @@ def _shuffled(texts: Iterator[str], dice: random.Random) -> Iterator[str]:
 
 
 def _piece_end(text: str, start: int) -> int:
-    """Ends a piece after a word if it can, where tokenizers split anyway."""
+    """Returns the end of the piece from `start`: after a word if possible, where tokenizers split anyway."""
     limit = start + PIECE_LENGTH
     if len(text) <= limit:
         return len(text)
@@ -208,32 +217,40 @@ def _piece_end(text: str, start: int) -> int:
 
 
 def _text_pieces(block: Block, on_bad: Callable[[BadRecord], None]) -> Iterator[DocumentPiece]:
+    """Yields a rank's pieces of a block of a text file, except those with invalid bytes."""
+    starts_file = not block.start
     ends_file = block.start is None or _boundary(block.file, block.start + block.size) == block.file.size
-    index = 0
     line = 0
     follows = False
-    rest = ""
     with _open_text(block) as stream:
-        while rest := rest + stream.read(PIECE_LENGTH + 1 - len(rest)):
-            text = rest[: _piece_end(rest, 0)]
-            rest = rest[len(text) :]
+        for index, (text, is_last) in enumerate(_cut_into_pieces(stream)):
+            is_taken = block.takes(index)
             invalid = re.search("[\ud800-\udfff]", text)
-            if invalid and block.takes(index):
+            if is_taken and invalid:
                 place = _place(block, line + text.count("\n", 0, invalid.start()))
                 on_bad(BadRecord(f"{place}: the text is not valid UTF-8", "save the file as UTF-8"))
-            is_taken = block.takes(index) and not invalid
+                is_taken = False
             if is_taken:
-                yield DocumentPiece(
-                    text, starts=not index and not block.start, ends=ends_file and not rest, follows=follows
-                )
+                starts = starts_file and index == 0
+                ends = ends_file and is_last
+                yield DocumentPiece(text, starts, ends, follows)
             follows = is_taken
-            index += 1
             line += text.count("\n")
+
+
+def _cut_into_pieces(stream: io.TextIOWrapper) -> Iterator[tuple[str, bool]]:
+    """Yields each piece of a text, and whether it is the last."""
+    unused = stream.read(PIECE_LENGTH + 1)  # the extra character shows whether more follows
+    while unused:
+        end = _piece_end(unused, 0)
+        yield unused[:end], end == len(unused)
+        unused = unused[end:]
+        unused += stream.read(PIECE_LENGTH + 1 - len(unused))
 
 
 @contextlib.contextmanager
 def _open_text(block: Block) -> Iterator[io.TextIOWrapper]:
-    """Invalid bytes become surrogates, so that their line can be named."""
+    """Opens a block as text. Invalid bytes become surrogates, so that their line can be named."""
     file = block.file
     if block.start is None:
         with file.open() as stream:
@@ -241,7 +258,8 @@ def _open_text(block: Block) -> Iterator[io.TextIOWrapper]:
         return
     limit = block.start + block.size
     start = _boundary(file, block.start, limit)
-    end = start if start >= limit and file.kind == "json" else _boundary(file, limit)
+    is_inside_one_record = file.kind == "json" and start >= limit
+    end = start if is_inside_one_record else _boundary(file, limit)
     with pyarrow.OSFile(str(file.path)) as source:
         yield io.TextIOWrapper(source.get_stream(start, end - start), "utf-8-sig", "surrogateescape")
 
@@ -250,18 +268,33 @@ def _boundary(file: DataFile, offset: int, limit: int | None = None) -> int:
     """Returns the first place from `offset` on where a file can be cut. The search for a line ends after `limit`."""
     if offset in (0, file.size):
         return offset
+    if file.kind == "text":
+        return _text_boundary(file, offset)
+    return _line_boundary(file, offset, limit)
+
+
+def _text_boundary(file: DataFile, offset: int) -> int:
+    before = offset - 1  # a cut may follow that byte
     with file.open() as stream:
-        if file.kind == "text":
-            stream.seek(offset - 1)
-            near = stream.read(TEXT_CUT_BYTES)
-            cuts = (re.search(pattern, near, re.DOTALL) for pattern in TEXT_CUTS)
-            return offset - 1 + next((cut.end() for cut in cuts if cut), len(near))
+        stream.seek(before)
+        near = stream.read(TEXT_CUT_BYTES)
+    for pattern in TEXT_CUTS:
+        if cut := re.search(pattern, near, re.DOTALL):
+            return before + cut.end()
+    return before + len(near)
+
+
+def _line_boundary(file: DataFile, offset: int, limit: int | None) -> int:
+    if not limit:
         hopeless = offset + MAX_CHARACTER_BYTES * files.MAX_RECORD_LENGTH  # the reader refuses a line that gets there
-        for position in range(offset - 1, limit or min(file.size, hopeless), READ_BYTES):
+        limit = min(file.size, hopeless)
+    with file.open() as stream:
+        for position in range(offset - 1, limit, READ_BYTES):
             stream.seek(position)
             content = stream.read(READ_BYTES + 1)
-            has_break = b"\n" in content or b"\r" in content  # much faster than the pattern
-            if has_break and (cut := re.search(LINE_END, content)):
+            if b"\n" not in content and b"\r" not in content:  # much faster than the pattern
+                continue
+            if cut := re.search(LINE_END, content):
                 return position + cut.end()
     return file.size
 

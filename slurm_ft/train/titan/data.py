@@ -490,7 +490,7 @@ class MicroBatchLoader(ReplicaLoader):
             yield batch
 
     def find_end(self, batches: int) -> Place | None:
-        """Reads this replica's share of another step, whatever `batches` is. Returns its first missing batch, if any."""
+        """Reads this replica's share of another step, whatever `batches` is. Returns a missing batch, if any."""
         plan, ends = self._plan(self._starts)
         if self.count:  # this step is complete, but not committed yet
             plan = self._plan(ends)[0]

@@ -112,8 +112,9 @@ class LocalStep:
         # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
         if self._trainer.parallel_dims.pp_enabled:
             return True
-        shows_in_a_loss = self._trainer.group.any(not loss_is_finite)
-        return not loss_is_finite if shows_in_a_loss else True
+        if self._trainer.group.any(not loss_is_finite):
+            return not loss_is_finite
+        return True
 
     def is_finite_on_device(self, norms: list[torch.Tensor], weight: float | torch.Tensor) -> torch.Tensor:
         """Returns a flag that, if all ranks set it, implies `is_finite(norms, weight)`. It waits for nothing."""

@@ -11,7 +11,7 @@ from slurm_ft.train import notices
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.single_replica.presets.resume_check import ResumeOptions
-from tests.unit.train.preset_program import PeerRefused, Program, outside_a_rank, read, statement  # noqa: F401
+from tests.unit.train.single_replica.preset_program import PeerRefused, Program, outside_a_rank, read, statement  # noqa: F401
 
 torch = pytest.importorskip("torch")
 PRESET = Preset(checkpoints=("last.pt",))

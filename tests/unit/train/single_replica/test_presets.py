@@ -14,8 +14,8 @@ from slurm_ft.settings.presets import bundled
 from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave
 from slurm_ft.train.single_replica.presets import activity, arguments, ending, files, resume, watcher
 from slurm_ft.train.single_replica.presets.journal import COMPLETE, FINISHED, Journal, ObservedCheckpoint, ProcessStart
-from tests.unit.train import preset_program
-from tests.unit.train.preset_program import PeerRefused, Program, read, statement, write
+from tests.unit.train.single_replica import preset_program
+from tests.unit.train.single_replica.preset_program import PeerRefused, Program, read, statement, write
 
 outside_a_rank = preset_program.outside_a_rank  # the fixture
 

@@ -50,6 +50,8 @@ def watch(channel: progress.Channel) -> None:
 
 
 class _ReplicaUse:
+    """Reports the first sign of whether the program uses replicas: "torchft", "aware" or "unaware"."""
+
     def __init__(self, channel: progress.Channel, started_as_one: bool, expects_torchft: bool) -> None:
         self._channel = channel
         self._started_as_one = started_as_one
@@ -69,12 +71,14 @@ class _ReplicaUse:
             self._on_training()
 
     def before_success(self) -> None:
-        """The whole training of a program may have passed for a warm-up."""
+        """Decides at the end, because the whole training of a program may have passed for a warm-up."""
         if self._steps and not self._started_as_one:  # a wrapper's helper must not confirm one replica
             self._on_training()
 
     def before_read(self, name: str) -> None:
-        if name not in REPLICA_VARIABLES or self._reported or _is_own_read():
+        if name not in REPLICA_VARIABLES:
+            return
+        if self._reported or _is_own_read():
             return
         self._has_read = True
         if not self._started_as_one:
@@ -92,8 +96,10 @@ class _ReplicaUse:
 
     def _may_be_warming_up(self) -> bool:
         """Returns whether a Manager may still follow. One replica can wait for that at no risk."""
-        is_training = automatic.script_keeps_state or is_called_by(FRAMEWORK_LOOPS)
-        return not is_training and (self._started_as_one or self._expects_torchft or "torchft" in sys.modules)
+        if automatic.script_keeps_state or is_called_by(FRAMEWORK_LOOPS):
+            return False
+        may_use_torchft = self._expects_torchft or "torchft" in sys.modules
+        return self._started_as_one or may_use_torchft
 
     def _on_training(self) -> None:
         spans_replicas = not self._started_as_one and self._world_size > automatic.replica_size
@@ -115,4 +121,6 @@ class _ReplicaUse:
 def _is_own_read() -> bool:
     """Returns whether slurm-ft reads the variable, as its sampler does. That connects no replicas."""
     reader = str(environ_patches.find_caller().f_globals.get("__name__"))
-    return reader.startswith(("slurm_ft.", "_slurm_ft")) and not reader.startswith("slurm_ft.train.titan")
+    if reader.startswith("slurm_ft.train.titan"):  # here that is the program
+        return False
+    return reader.startswith(("slurm_ft.", "_slurm_ft"))

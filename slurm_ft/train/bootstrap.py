@@ -27,7 +27,7 @@ import signal
 import sys
 import time
 import traceback
-from types import ModuleType, TracebackType
+from types import CodeType, ModuleType, TracebackType
 from typing import Any
 
 
@@ -75,8 +75,10 @@ def set_import_path(arguments: list[str]) -> None:
         sys.path[0] = os.getcwd()
     elif first == "-c":
         sys.path[0] = ""
+    elif _has_main(first):
+        sys.path[0] = _absolute(first)
     else:
-        sys.path[0] = _absolute(first) if _has_main(first) else os.path.dirname(os.path.realpath(first))
+        sys.path[0] = os.path.dirname(os.path.realpath(first))
 
 
 def _has_main(path: str) -> bool:
@@ -92,29 +94,36 @@ def _run(arguments: list[str]) -> None:
     """Runs a script, `-m module` or `-c code` as Python would. Replaces sys.argv and the contents of `__main__`."""
     first = arguments[0]
     set_import_path(arguments)
-    if first == "-c":
+    if first == "-m":
+        sys.argv = arguments[1:]
+        runpy._run_module_as_main(arguments[1], alter_argv=True)  # type: ignore[attr-defined]
+    elif first == "-c":
         sys.argv = ["-c", *arguments[2:]]
+        code = _compile(arguments[1].encode(), "<string>")
+        exec(code, _reset_main())
+    elif _has_main(first):
+        sys.argv = list(arguments)
+        runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
     else:
-        sys.argv = arguments[1:] if first == "-m" else arguments[:]
-    runs_as_module = first == "-m" or (first != "-c" and _has_main(first))
-    if runs_as_module:
-        name = arguments[1] if first == "-m" else "__main__"
-        runpy._run_module_as_main(name, alter_argv=first == "-m")  # type: ignore[attr-defined]
-        return
-    main = sys.modules["__main__"].__dict__
-    names = {"__name__": "__main__", "__builtins__": builtins, "__doc__": None, "__package__": None}
-    if first == "-c":
-        source = arguments[1].encode()
-        file = "<string>"
-    else:
+        sys.argv = list(arguments)
         with open(first, "rb") as script:
             source = script.read()
-            file = _absolute(first)
-        names["__file__"] = file
-    code = compile(source, file, "exec", dont_inherit=True)  # do not pass on this file's `from __future__`
-    main.clear()
-    main.update(names, __spec__=None, __loader__=None)
-    exec(code, main)
+        file = _absolute(first)
+        code = _compile(source, file)
+        exec(code, _reset_main(__file__=file))
+
+
+def _compile(source: bytes, file: str) -> CodeType:
+    return compile(source, file, "exec", dont_inherit=True)  # do not pass on this file's `from __future__`
+
+
+def _reset_main(**more_names: str) -> dict[str, Any]:
+    """Gives `__main__` the globals with which Python starts a program, and returns them."""
+    names = sys.modules["__main__"].__dict__
+    names.clear()
+    names.update(__name__="__main__", __builtins__=builtins, __doc__=None, __package__=None)
+    names.update(more_names, __spec__=None, __loader__=None)
+    return names
 
 
 class _OwnPackage(importlib.abc.MetaPathFinder):
@@ -167,7 +176,9 @@ def preload_for(command: list[str], entry: str) -> ModuleType | None:
     Returns None if this process has no use for a zygote.
     """
     is_forked = "_slurm_ft_preloader" in sys.modules
-    if is_forked or not os.environ.get("SLURM_FT_ZYGOTES") or not hasattr(sys, "stdlib_module_names"):  # Python 3.10
+    if is_forked or not os.environ.get("SLURM_FT_ZYGOTES"):
+        return None
+    if not hasattr(sys, "stdlib_module_names"):  # the tracer needs Python 3.10
         return None
     try:
         start = importlib.import_module("slurm_ft.train.preload.start")
@@ -182,8 +193,22 @@ def continue_in_fork(entry: str, arguments: list[str], draws: int) -> None:
     if entry == "launcher":
         _run(arguments)
         return
-    sys.argv = [__file__, *(["--wrapped"] if entry == "wrapped" else []), *arguments]
+    options = ["--wrapped"] if entry == "wrapped" else []
+    sys.argv = [__file__, *options, *arguments]
     main(draws)
+
+
+def _install_hooks(channel: Any, command: list[str], wrapped: bool) -> list[str]:
+    """Prepares this process for its agent. Returns the command to run, to which a preset may have added options."""
+    importlib.import_module("slurm_ft.train.runtime.attachment").begin(wrapped)
+    importlib.import_module("slurm_ft.train.hooks").install(channel)
+    identity = None
+    with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
+        importlib.import_module("slurm_ft.util.storage").protect_output()
+        identity = importlib.import_module("slurm_ft.train.world.start").install(command)
+    if os.environ.get("SLURM_FT_PRESET"):
+        command = importlib.import_module("slurm_ft.optional").apply_preset(command, identity or "")
+    return command
 
 
 def main(draws: int = 0) -> None:
@@ -191,6 +216,8 @@ def main(draws: int = 0) -> None:
 
     `draws` is the number of words that the imports in a zygote would have taken from `random`.
     """
+    original_argv = getattr(sys, "orig_argv", [])  # since Python 3.10
+    interpreter = original_argv[: -len(sys.argv)]  # with its options
     wrapped = sys.argv[1] == "--wrapped"
     if wrapped:
         del sys.argv[1]
@@ -202,31 +229,25 @@ def main(draws: int = 0) -> None:
     if wrapped and not _hooks_can_load():
         _run(sys.argv[1:])
         return
-    own_arguments = len(sys.argv) + (1 if wrapped else 0)  # including the deleted `--wrapped`
-    flags = getattr(sys, "orig_argv", [])[:-own_arguments]  # the interpreter and its options
-    preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
+
+    preload = preload_for([*interpreter, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
     ending = importlib.import_module("slurm_ft.train.runtime.stopping.ending")
     channel = progress.channel()
     command = sys.argv[1:]
     if channel is not None:
-        identity = None
-        importlib.import_module("slurm_ft.train.runtime.attachment").begin(wrapped)
-        importlib.import_module("slurm_ft.train.hooks").install(channel)
-        with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
-            importlib.import_module("slurm_ft.util.storage").protect_output()
-            identity = importlib.import_module("slurm_ft.train.world.start").install(command)
-        if os.environ.get("SLURM_FT_PRESET"):
-            command = importlib.import_module("slurm_ft.optional").apply_preset(command, identity or "")
+        command = _install_hooks(channel, command, wrapped)
     sys.excepthook = _excepthook
     if preload is not None:
         preload.trace()
     if draws:
         random.getrandbits(32 * draws)
+
     try:
         _run(command)
     except BaseException as error:
-        if isinstance(error, SystemExit) and error.code in (None, 0):
+        is_success = isinstance(error, SystemExit) and error.code in (None, 0)
+        if is_success:
             ending.succeeded.emit()
         ending.report_crash(error)
         raise

@@ -53,22 +53,17 @@ def wait_for_turn(
             a controller.
     """
     if has_handover():
-        is_first = ahead is not None and not remaining(ahead)
+        is_first = ahead is not None and not survivors.not_lost(ahead)
         return _wait_for_controller(id, step, member, awaited, is_first)
     assert ahead is not None
     assert is_written is not None
     return _wait_for_peers(member, ahead, is_written)
 
 
-def remaining(members: Sequence[str]) -> list[str]:
-    """Returns the members that the agent has not reported as lost."""
-    return survivors.not_lost(members)
-
-
 def _wait_for_peers(member: str, ahead: Sequence[str], is_written: Callable[[], bool]) -> bool:
     """Returns True once all replicas `ahead` are lost or silent, or False once one of them has written the model."""
     while True:
-        ahead = remaining(ahead)
+        ahead = survivors.not_lost(ahead)
         is_next = not ahead or set(ahead) <= set(_silent_peers(member))
         if is_written():  # checked last, because a writer exits when it is done
             return False

@@ -29,10 +29,17 @@ def begin(is_wrapped: bool) -> None:
     if is_wrapped:
         avoid_taken_port(os.environ)
     elif "SLURM_FT_ATTACH" in os.environ:  # the program may turn out to be a wrapper, or exec itself
-        from slurm_ft.node.rank_command import HOOK_DIR  # like hooks.py, this module loads without the rest of slurm-ft
+        _pass_hook_to_children()
 
-        if HOOK_DIR not in os.environ.get("PYTHONPATH", "").split(":"):
-            os.environ["PYTHONPATH"] = ":".join(filter(None, [HOOK_DIR, os.environ.get("PYTHONPATH")]))
+
+def _pass_hook_to_children() -> None:
+    from slurm_ft.node.rank_command import HOOK_DIR  # like hooks.py, this module loads without the rest of slurm-ft
+
+    path = os.environ.get("PYTHONPATH")
+    if not path:
+        os.environ["PYTHONPATH"] = HOOK_DIR
+    elif HOOK_DIR not in path.split(":"):
+        os.environ["PYTHONPATH"] = f"{HOOK_DIR}:{path}"
 
 
 def claim() -> None:

@@ -13,7 +13,7 @@ script_keeps_state = False
 
 
 def note_replica_size() -> None:
-    """Precedes the program. A zygote may have imported this module with another WORLD_SIZE."""
+    """Reads WORLD_SIZE again, before the program runs. A zygote may have imported this module with another value."""
     global replica_size
     replica_size = int(os.environ.get("WORLD_SIZE", "1"))
 
@@ -29,6 +29,7 @@ def has_hooks() -> bool:
 
 
 def enabled() -> bool:
+    """Returns whether this process is a rank whose adapters are not turned off."""
     return os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
 
 

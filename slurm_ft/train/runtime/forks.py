@@ -26,13 +26,13 @@ def install() -> None:
 
 
 def _uses_gpu() -> bool:
-    """Is false in a child."""
+    """Returns whether this process has initialized a GPU. A forked child has not."""
     is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
     return is_initialized is not None and bool(is_initialized())
 
 
 def _pause_collector() -> None:
-    """The handlers that run before `_freeze_garbage` could trigger a collection."""
+    """Disables the collector for a fork. The handlers that run before `_freeze_garbage` could trigger a collection."""
     if _uses_gpu():
         _forking[threading.get_ident()] = gc.isenabled()
         gc.disable()

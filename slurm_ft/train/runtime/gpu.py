@@ -13,7 +13,7 @@ _chosen: torch.device | None = None
 
 
 def choose(modules: Sequence[torch.nn.Module]) -> None:
-    """Takes the GPU on which these modules compute, until the next training. It does not change the current one."""
+    """Records the GPU on which these modules compute, until the next training. It does not change the current one."""
     global _chosen
     if not torch.cuda.is_initialized():
         return
@@ -26,8 +26,13 @@ def choose(modules: Sequence[torch.nn.Module]) -> None:
 
 def device() -> torch.device:
     """Returns the model's GPU, or else the one that the process group is bound to, or else the current one."""
-    bound = getattr(dist.group.WORLD, "bound_device_id", None) if dist.is_initialized() else None
-    return _chosen or bound or _current()
+    if _chosen is not None:
+        return _chosen
+    if dist.is_initialized():
+        bound = getattr(dist.group.WORLD, "bound_device_id", None)
+        if bound is not None:
+            return bound
+    return _current()
 
 
 def bus_id(index: int | None = None) -> str:

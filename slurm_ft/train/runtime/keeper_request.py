@@ -23,19 +23,22 @@ _lasting = ""
 _is_short_lived = False
 
 
-def request_keeper() -> str:
+def request_keeper() -> str | None:
     """Has the run start its keepers if necessary, and waits for the one on this node.
 
     Returns:
-        The path of its socket. Empty outside a run, with `--keeper off`, or if the keeper does not start.
+        The path of its socket. None outside a run, with `--keeper off`, or if the keeper does not start.
     """
-    path = os.environ.get(env.KEEPER, "")
-    if path or not _send():
+    path = os.environ.get(env.KEEPER)
+    if path:
         return path
+    if not _send():
+        return None
     try:
-        return _replies.get(timeout=1.25 * START_TIMEOUT)
+        path = _replies.get(timeout=1.25 * START_TIMEOUT)
     except queue.Empty:  # the agent has died or hangs
-        return ""
+        return None
+    return path if path else None
 
 
 def request_lasting_keeper() -> None:
@@ -64,12 +67,14 @@ def note_handover() -> None:
 
 
 def _send(**fields: Unpack[KeeperRequest]) -> bool:
+    """Sends a packet about the keeper to the agent. Returns False if there is no agent."""
     agent = progress.channel()
-    if agent is not None:
-        progress.COMMANDS["keeper"] = _receive
-        agent.send("keeper", **fields)
-        agent.flush()
-    return agent is not None
+    if agent is None:
+        return False
+    progress.COMMANDS["keeper"] = _receive
+    agent.send("keeper", **fields)
+    agent.flush()
+    return True
 
 
 def _receive(reply: Mapping[str, Any]) -> None:

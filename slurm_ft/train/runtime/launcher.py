@@ -59,34 +59,46 @@ def run(launch: Launch) -> None:
     After a failure it waits for the agent to stop the whole command, so that a wrapper script does not continue as if
     training had finished.
     """
+    task, _, address = os.environ["SLURM_FT_TASK"].partition("@")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
-        agent.connect("\0" + os.environ["SLURM_FT_TASK"].partition("@")[2])
-        _send(
-            agent,
-            {
-                "type": "launch",
-                "task": int(os.environ["SLURM_FT_TASK"].partition("@")[0]),
-                "attempt": int(os.environ["SLURM_FT_ATTEMPT"]),
-                "pid": os.getpid(),
-                "name": launch.name,
-                "processes": launch.processes,
-                "nodes": launch.nodes,
-                "ignored": list(launch.ignored),
-            },
-        )
-        reply, (task_log, *logs) = _receive_reply(agent)
-        if cpus := {cpu for rank in reply["ranks"] for cpu in rank["cpus"]}:
-            os.sched_setaffinity(0, cpus)  # the command was pinned as if it were the node's first rank
-        # If the user has redirected the launcher's output, that of the ranks goes there too.
-        redirected = not _is_stdout(task_log)
-        os.close(task_log)
-        processes = {}
-        for rank, log in zip(reply["ranks"], logs, strict=True):
-            process = processes[rank["rank"]] = _spawn(launch, rank, None if redirected else log)
-            os.close(log)
-            _send(agent, {"type": "spawned", "rank": rank["rank"], "pid": process.pid})
+        agent.connect("\0" + address)
+        _announce(agent, launch, int(task))
+        processes = _spawn_ranks(agent, launch)
         _wait(agent, processes)
         _receive(agent)
+
+
+def _announce(agent: socket.socket, launch: Launch, task: int) -> None:
+    """Tells the agent what the user's launcher was about to start."""
+    packet: LauncherPacket = {
+        "type": "launch",
+        "task": task,
+        "attempt": int(os.environ["SLURM_FT_ATTEMPT"]),
+        "pid": os.getpid(),
+        "name": launch.name,
+        "processes": launch.processes,
+        "nodes": launch.nodes,
+        "ignored": list(launch.ignored),
+    }
+    _send(agent, packet)
+
+
+def _spawn_ranks(agent: socket.socket, launch: Launch) -> dict[int, subprocess.Popen[bytes]]:
+    """Starts the ranks that the agent's reply lists, and returns their processes by rank."""
+    reply, (task_log, *logs) = _receive_reply(agent)
+    cpus = {cpu for rank in reply["ranks"] for cpu in rank["cpus"]}
+    if cpus:
+        os.sched_setaffinity(0, cpus)  # the command was pinned as if it were the node's first rank
+    # If the user has redirected the launcher's output, that of the ranks goes there too.
+    is_redirected = not _is_stdout(task_log)
+    os.close(task_log)
+    processes = {}
+    for rank, log in zip(reply["ranks"], logs, strict=True):
+        process = _spawn(launch, rank, None if is_redirected else log)
+        processes[rank["rank"]] = process
+        os.close(log)
+        _send(agent, {"type": "spawned", "rank": rank["rank"], "pid": process.pid})
+    return processes
 
 
 def _send(agent: socket.socket, packet: LauncherPacket) -> None:
@@ -101,6 +113,7 @@ def _receive(agent: socket.socket) -> tuple[Any, list[int]]:
 
 
 def _receive_reply(agent: socket.socket) -> tuple[LaunchReply, list[int]]:
+    """Returns the agent's reply, and the descriptors of the logs, which may take several packets."""
     logs = []
     while True:
         reply, descriptors = _receive(agent)
@@ -118,7 +131,9 @@ def _is_stdout(descriptor: int) -> bool:
 
 def _spawn(launch: Launch, rank: LaunchedRank, log: int | None) -> subprocess.Popen[bytes]:
     environment = without_launcher_hook(os.environ)
-    environment.update({name: new for name, (old, new) in rank["defaults"].items() if environment.get(name) == old})
+    for name, (task_value, rank_value) in rank["defaults"].items():
+        if environment.get(name) == task_value:  # so the user has not changed it
+            environment[name] = rank_value
     environment.update(rank["identity"])
     if env.PORT_TAKEN in os.environ:  # the launchers have met there themselves
         environment["MASTER_PORT"] = str(int(environment["MASTER_PORT"]) + PORT_OFFSET)
@@ -134,25 +149,33 @@ def _spawn(launch: Launch, rank: LaunchedRank, log: int | None) -> subprocess.Po
     return subprocess.Popen(argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare)
 
 
+def _has_exited(process: subprocess.Popen[bytes]) -> bool:
+    """Returns whether the process has exited. It is not reaped, so the ID of its process group stays valid."""
+    return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+
 def _wait(agent: socket.socket, processes: dict[int, subprocess.Popen[bytes]]) -> None:
     """Reports each rank's exit, and forwards termination signals in the meantime."""
 
     def forward(signum: int, frame: object) -> None:
-        for process in processes.values() if signum in FORWARDED_SIGNALS else ():
-            os.kill(process.pid, signum)
+        if signum in FORWARDED_SIGNALS:
+            for process in processes.values():
+                os.kill(process.pid, signum)
 
     # Slurm sends SIGUSR1 and SIGUSR2 to the ranks directly. They must not kill the launcher.
-    handlers = {n: signal.signal(n, forward) for n in (*FORWARDED_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)}
+    caught = (*FORWARDED_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+    previous_handlers = {signum: signal.signal(signum, forward) for signum in caught}
     while processes:
-        if select.select([agent], [], [], POLL_INTERVAL)[0]:
+        readable, _, _ = select.select([agent], [], [], POLL_INTERVAL)
+        if readable:
             _receive(agent)  # exits if the agent has died, which kills the ranks
         for number, process in list(processes.items()):
-            if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+            if not _has_exited(process):
                 continue
             del processes[number]
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)  # data loader workers
             if not processes:  # the agent may answer the last exit with SIGTERM
-                for signum, handler in handlers.items():
+                for signum, handler in previous_handlers.items():
                     signal.signal(signum, handler)
             _send(agent, {"type": "exited", "rank": number, "code": process.wait(), "at": time.monotonic()})

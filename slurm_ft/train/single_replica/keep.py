@@ -237,7 +237,8 @@ def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:
 def with_keeper(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Has the run start its keepers. Returns `environ` with this node's keeper, if all ranks got one. A collective."""
     path = request_keeper()
-    if all(collectives.replica().gather(path)):
+    all_ranks_have_one = all(collectives.replica().gather(path))
+    if path is not None and all_ranks_have_one:
         return {**environ, env.KEEPER: path}
     warn("no_snapshots", "the training state is sharded and there is no keeper: a restart uses the last checkpoint")
     return environ

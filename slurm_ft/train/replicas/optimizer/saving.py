@@ -17,7 +17,7 @@ from slurm_ft.core.request_ids import named_writer
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery.last_save import holds_later_step
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import final_save
+from slurm_ft.train.replicas import final_save, survivors
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.step import Step
 from slurm_ft.train.runtime import managers
@@ -133,7 +133,7 @@ class Save:
 
     def _is_next(self, ahead: Sequence[str] | None) -> bool:
         """Returns whether all writers `ahead` are lost, and this replica would overwrite nothing newer."""
-        if ahead is None or final_save.remaining(ahead):
+        if ahead is None or survivors.not_lost(ahead):
             return False
         if self._sync.missed_end.is_known:  # the peers have written that step from the training itself
             return not holds_later_step(self._folder, self._sync.current_step() - 1)

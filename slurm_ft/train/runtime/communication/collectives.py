@@ -133,7 +133,7 @@ class ReplicaGroup:
         return dist.PrefixStore(f"{prefix}/{number}", client)
 
     def _send(self, name: str, value: Any) -> list[str]:
-        """Returns the keys that it has written."""
+        """Writes a signed value to the store, in parts. Returns the keys that it has written."""
         data = pickle.dumps(value)
         starts = range(0, len(data), PART_BYTES)
         keys = _keys_of(name, len(starts))
@@ -204,6 +204,8 @@ def device_for(model_device: torch.device) -> torch.device:
     """Returns the device on which the default process group sends tensors."""
     if not dist.is_initialized() or dist.get_backend() == "gloo":
         return torch.device("cpu")
+    if model_device.type != "cpu" or dist.get_world_size() == 1:
+        return model_device
     # A model that is offloaded to the CPU may have a process group with NCCL alone.
-    needs_gpu = model_device.type == "cpu" and dist.get_world_size() > 1 and "cpu:" not in dist.get_backend_config()
-    return gpu.device() if needs_gpu else model_device
+    has_cpu_backend = "cpu:" in dist.get_backend_config()
+    return model_device if has_cpu_backend else gpu.device()

@@ -34,7 +34,10 @@ def _before_store(port: int, is_server: bool) -> None:
 
 
 def _join() -> None:
-    """torch's own store would end with the process group, while a faster rank connects to it for the next one."""
+    """Starts the store before `init_process_group` does.
+
+    torch's own store would end with the process group, while a faster rank connects to it for the next one.
+    """
     if os.environ.get("WORLD_SIZE") != "1":
         serve()
 
@@ -42,7 +45,9 @@ def _join() -> None:
 def serve() -> None:
     """Starts the store, if this process is rank 0. A forked worker has the rank's variables, but no channel."""
     is_first_rank = os.environ.get("RANK") == "0" and progress.channel() is not None
-    if _stores or not is_first_rank or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+    if _stores or not is_first_rank:
+        return
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":  # a launcher serves it
         return
     with contextlib.suppress(RuntimeError, KeyError, ValueError):  # the program has a store of its own, or no address
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])

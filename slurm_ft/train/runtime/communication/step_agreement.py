@@ -29,10 +29,13 @@ def agree_on_step(store: Any, key: str, step: int, proposal: str = "") -> Agreed
         agreed = AgreedStep(proposal, step + STEPS_AHEAD)
         store.set(key, json.dumps(agreed))
         return agreed
-    return AgreedStep(*json.loads(store.get(key))) if has_key(store, key) else None
+    if not has_key(store, key):
+        return None
+    return AgreedStep(*json.loads(store.get(key)))
 
 
 def has_key(store: Any, key: str) -> bool:
+    """Returns whether the store has `key`, without waiting for it."""
     if hasattr(store, "check"):
         return bool(store.check([key]))
     # Older releases of torch lack that. For a missing key, this returns the expected value and sets nothing.

@@ -58,14 +58,21 @@ class OwnSave(NamedTuple):
     def pattern(self) -> str:
         """Matches this checkpoint, and later ones whose names differ in their numbers."""
         folder, name = os.path.split(self.path)
-        holds_script = os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
-        is_numbered = _is_numbered(name, self.step)
-        if self.content is Content.PART and not holds_script and not is_numbered:  # the checkpoint is the folder
+        if _contains_working_directory(folder):  # so the folder's name says nothing about the checkpoint
+            return _generalize(name, self.step)
+        checkpoint_is_folder = self.content is Content.PART and not _is_numbered(name, self.step)
+        if checkpoint_is_folder:
             folder, name = os.path.split(folder)
         parent = os.path.basename(folder)
-        is_bare_number = not re.search("[A-Za-z]", name.partition(".")[0])
-        needs_parent = is_bare_number or _is_numbered(parent, self.step)
-        return _generalize(f"{parent}/{name}" if needs_parent and not holds_script else name, self.step)
+        stem, _, _ = name.partition(".")
+        is_bare_number = not re.search("[A-Za-z]", stem)
+        if is_bare_number or _is_numbered(parent, self.step):
+            return _generalize(f"{parent}/{name}", self.step)
+        return _generalize(name, self.step)
+
+
+def _contains_working_directory(folder: str) -> bool:
+    return os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
 
 
 def _is_numbered(name: str, step: int) -> bool:
@@ -73,15 +80,11 @@ def _is_numbered(name: str, step: int) -> bool:
 
 
 def _generalize(path: str, step: int) -> str:
+    """Replaces the numbers and special characters in a path that was written at `step` by placeholders."""
     unused = {"{step}", "{epoch}"}  # a pattern may have each once
 
     def replace(found: re.Match[str]) -> str:
-        before = path[: found.start()]
-        placeholder = "*"
-        if found[0].isdigit() and EPOCH.search(before):
-            placeholder = "{epoch}"
-        elif found[0].isdigit() and abs(int(found[0]) - step) <= 1 and not before.endswith("rank"):
-            placeholder = "{step}"
+        placeholder = _placeholder_for(found[0], path[: found.start()], step)
         if placeholder not in unused:
             return "*"
         unused.remove(placeholder)
@@ -90,7 +93,19 @@ def _generalize(path: str, step: int) -> str:
     return re.sub(r"\*+", "*", VARIABLE.sub(replace, path))
 
 
+def _placeholder_for(part: str, text_before: str, step: int) -> str:
+    if not part.isdigit():
+        return "*"
+    if EPOCH.search(text_before):
+        return "{epoch}"
+    is_near_step = abs(int(part) - step) <= 1
+    if is_near_step and not text_before.endswith("rank"):
+        return "{step}"
+    return "*"
+
+
 def is_checkpoint_name(path: str) -> bool:
+    """Returns whether one of the path's last two suffixes is that of a checkpoint, as in `model.pt.tmp`."""
     return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
 
 
@@ -101,10 +116,13 @@ def count_elements(value: Any, depth: int = MAX_DEPTH) -> int:
         return int(value.numel())
     if isinstance(value, torch.nn.Module):
         value = list(value.parameters())
-    return sum(count_elements(item, depth - 1) for item in _items(value)) if depth else 0
+    if depth == 0:
+        return 0
+    return sum(count_elements(item, depth - 1) for item in _items(value))
 
 
 def _items(value: Any) -> list[Any]:
+    """Returns the first values of a mapping, list or tuple. Other objects have none."""
     if isinstance(value, Mapping):
         value = list(value.values())
     return list(value[:MAX_ITEMS]) if isinstance(value, (list, tuple)) else []
@@ -116,12 +134,20 @@ def _is_optimizer(value: Any) -> bool:
 
 
 def _has_optimizer(value: Any, depth: int = MAX_DEPTH) -> bool:
-    return _is_optimizer(value) or (depth > 0 and any(_has_optimizer(item, depth - 1) for item in _items(value)))
+    if _is_optimizer(value):
+        return True
+    if depth == 0:
+        return False
+    return any(_has_optimizer(item, depth - 1) for item in _items(value))
 
 
 def _trained_weights() -> list[Any]:
-    groups = [group for optimizer in list(observer.counter.optimizers.values()) for group in optimizer.param_groups]
-    return list({id(weight): weight for group in groups for weight in group["params"]}.values())  # some may be shared
+    """Returns the parameters of all optimizers that have taken a step, each once although some may be shared."""
+    by_id = {}
+    for optimizer in list(observer.counter.optimizers.values()):
+        for group in optimizer.param_groups:
+            by_id.update({id(weight): weight for weight in group["params"]})
+    return list(by_id.values())
 
 
 def _shapes(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
@@ -131,8 +157,9 @@ def _shapes(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
         return {tuple(value.shape)}
     if isinstance(value, torch.nn.Module):
         value = list(value.parameters())
-    items = _items(value) if depth and not _is_optimizer(value) else []
-    return {shape for item in items for shape in _shapes(item, depth - 1)}
+    if depth == 0 or _is_optimizer(value):
+        return set()
+    return {shape for item in _items(value) for shape in _shapes(item, depth - 1)}
 
 
 def has_trained_shapes(saved: Any) -> bool:
@@ -147,13 +174,16 @@ def has_trained_shapes(saved: Any) -> bool:
 
 
 def content_of(saved: Any) -> Content:
+    """Classifies an object that is being saved."""
     if saved is None:  # safetensors
         return Content.WEIGHTS
     if _has_optimizer(saved):
         return Content.PART if _is_optimizer(saved) else Content.STATE
     trained = sum(weight.numel() for weight in _trained_weights())
     has_names = isinstance(saved, (Mapping, sys.modules["torch"].nn.Module))
-    return Content.WEIGHTS if has_names and 2 * count_elements(saved) >= trained else Content.OTHER
+    if has_names and 2 * count_elements(saved) >= trained:
+        return Content.WEIGHTS
+    return Content.OTHER
 
 
 class SaveWatcher:
@@ -189,12 +219,13 @@ class SaveWatcher:
             return
         pending = self._pending
         self._pending = {}
-        if saves := [save for save in list(pending.values()) if os.path.exists(save.path)]:
+        saves = [save for save in list(pending.values()) if os.path.exists(save.path)]
+        if saves:
             with contextlib.suppress(OSError):  # the working directory may be gone
                 self._on_save(max(saves, key=self._relevance))
 
     def _relevance(self, save: OwnSave) -> tuple[Content, bool, bool]:
-        """A restart is to load the last checkpoint, and not the best."""
+        """Returns a sort key for the saves of one step. A restart is to load the last checkpoint, and not the best."""
         return save.content, self._is_expected(save.path), not save.is_best
 
     def before_save(self, file: Any, saved: Any) -> None:
@@ -219,5 +250,7 @@ class SaveWatcher:
     def before_rename(self, source: str, target: str) -> None:
         self.before_write(target, 0)
         source = os.path.abspath(source)
-        for path in [path for path in list(self._pending) if f"{path}/".startswith(f"{source}/")]:
-            self._add(target + path[len(source) :], self._pending.pop(path).content)
+        moved = [path for path in list(self._pending) if f"{path}/".startswith(f"{source}/")]
+        for path in moved:
+            save = self._pending.pop(path)
+            self._add(target + path[len(source) :], save.content)

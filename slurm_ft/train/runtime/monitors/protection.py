@@ -86,7 +86,7 @@ class Reporter:
         self._common: dict[str, Any] = {}
         self._states: dict[Hashable, dict[str, Any]] = {}
         self._sent: rank_packets.Protection | None = None
-        self._is_current = False
+        self._is_current = False  # whether the agent has the final description, so that steps need no counting
         self.restores_state = False
         """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
         checkpoints."""
@@ -99,10 +99,11 @@ class Reporter:
         self._first_step: int | None = None  # as the observer counts
         self._completed_updates = 0
         self._warm_up_ends = math.inf
-        self._settled = False
+        self._settled = False  # whether so many steps have passed that no front end is expected to appear
 
     @property
     def has_front_end(self) -> bool:
+        """Whether anything, such as a Manager or an adapter, has described its protection."""
         return bool(self._common or self._states)
 
     def update(self, owner: Hashable = None, **fields: Any) -> None:
@@ -112,7 +113,8 @@ class Reporter:
         known = self._common if owner is None else self._states.setdefault(owner, {})
         known.update(fields)
         is_adapter = owner is not None and bool(fields.get("resumes"))
-        self.restores_state |= is_adapter or bool(fields.get("peers"))
+        if is_adapter or fields.get("peers"):
+            self.restores_state = True
         self._is_current = False
 
     def withdraw(self, owner: Hashable) -> None:
@@ -122,42 +124,69 @@ class Reporter:
             self._is_current = False
 
     def on_save(self, save: own_saves.OwnSave) -> None:
-        """Follows a checkpoint that the script has written by itself."""
+        """Records a checkpoint that the script has written by itself, if it is the first of its kind."""
+        if self.has_front_end:
+            return
         is_news = self._save is None or (save.has_optimizer and not self._save.has_optimizer)
-        if is_news and not self.has_front_end:
+        if is_news:
             self._save = save
             self._is_current = False
 
     def on_step(self) -> None:
-        """Follows a training step that the program has reported or committed."""
+        """Counts a training step that the program has reported or committed."""
         if not self._is_current:
             self._reported_steps += 1
             self._report()
 
     def before_update(self, optimizer: Any, step: int) -> None:
-        if not self._is_current and (self.has_front_end or not is_called_by(TUNERS)):
-            self._first_step = self._first_step or step
-            self._completed_updates = step - self._first_step
-            self._report()
+        """Counts the optimizer steps, except those of a tuner's trials."""
+        if self._is_current:
+            return
+        if not self.has_front_end and is_called_by(TUNERS):
+            return
+        if not self._first_step:
+            self._first_step = step
+        self._completed_updates = step - self._first_step
+        self._report()
 
     def _report(self) -> None:
+        """Sends the description, if it is due and has changed."""
         steps = max(self._reported_steps, self._completed_updates)
-        if steps >= SETTLING_STEPS and not self._settled:
-            self._settled = self.has_front_end or self._reported_steps >= SETTLING_STEPS or self._is_warm(steps)
-        may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
-        is_due = steps > 0 if self.has_front_end else self._settled or not may_be_warming_up
+        if not self._settled:
+            self._settled = self._has_settled(steps)
         channel = progress.channel()
-        if not is_due or channel is None:
+        if channel is None or not self._is_due(steps):
             return
-        common = self._common if self.has_front_end or not self._save else {"pattern": self._save.pattern}
-        states = [_located(Protection(**{**common, **own}))._asdict() for own in self._states.values() or [{}]]
+        states = [_located(state)._asdict() for state in self._describe_states()]
         fields: rank_packets.Protection = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
             channel.send("protection", **fields)
         self._is_current = self._settled
 
+    def _has_settled(self, steps: int) -> bool:
+        if steps < SETTLING_STEPS:
+            return False
+        if self.has_front_end or self._reported_steps >= SETTLING_STEPS:
+            return True
+        return self._is_warm(steps)
+
+    def _is_due(self, steps: int) -> bool:
+        if self.has_front_end:
+            return steps > 0
+        may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
+        return self._settled or not may_be_warming_up
+
+    def _describe_states(self) -> list[Protection]:
+        """Returns the protection of each training state. A process without owners has one state."""
+        if self._states:
+            return [Protection(**{**self._common, **own}) for own in self._states.values()]
+        if self._common or self._save is None:
+            return [Protection(**self._common)]
+        return [Protection(pattern=self._save.pattern)]
+
     def _is_warm(self, steps: int) -> bool:
+        """Returns whether the time for a warm-up is over. The first call starts its clock."""
         now = time.monotonic()
         self._warm_up_ends = min(self._warm_up_ends, now + WARM_UP_SECONDS)
         return steps > WARM_UP_STEPS or now > self._warm_up_ends
@@ -178,8 +207,10 @@ def is_called_by(modules: tuple[str, ...]) -> bool:
 
 def world_size() -> int:
     """Returns the size of the default process group, or 1 if there is none."""
-    group = sys.modules.get("torch.distributed")
-    return int(group.get_world_size()) if group and group.is_available() and group.is_initialized() else 1
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None or not distributed.is_available():
+        return 1
+    return int(distributed.get_world_size()) if distributed.is_initialized() else 1
 
 
 _reporter = Reporter()
@@ -197,6 +228,7 @@ def withdraw(owner: Hashable) -> None:
 
 
 def note_resume() -> None:
+    """Records that slurm-ft has restored a state in this process."""
     _reporter.has_resumed = True
 
 

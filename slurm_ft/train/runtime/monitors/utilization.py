@@ -16,7 +16,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.communication.connections import map_tcp
@@ -90,6 +90,14 @@ class WorkTimer(Generic[M]):
         return sum(self._elapsed(*span) for span in spans)
 
 
+class _Sample(NamedTuple):
+    """The counters at the start of a period."""
+
+    time: float
+    runnable_seconds: float
+    links: dict[str, Link]
+
+
 class Meter:
     """Samples this rank's utilization and sends it with `report(kind, **fields)`."""
 
@@ -98,7 +106,7 @@ class Meter:
         self._has_voted = False
         self._work = 0.0
         self._interval = REPORT_INTERVAL
-        self._start: tuple[float, float, dict[str, Link]] | None = None
+        self._start: _Sample | None = None
 
     def on_optimizer_step(self) -> None:
         """Sends a report if one is due. A program that uses torchft reports at its votes instead."""
@@ -116,7 +124,7 @@ class Meter:
 
     def _start_period(self) -> None:
         cpu_start = time.thread_time()  # CPU time, so that other load on the node does not count
-        self._start = (time.monotonic(), runnable_seconds(), links())
+        self._start = _Sample(time.monotonic(), runnable_seconds(), links())
         self._work = 0.0
         self._interval = max(REPORT_INTERVAL, (time.thread_time() - cpu_start) / MAX_OVERHEAD)
 
@@ -124,14 +132,19 @@ class Meter:
         if self._start is None:
             self._start_period()
             return
-        (since, ran, before) = self._start
-        now = time.monotonic()
-        if now - since < self._interval:
+        before = self._start
+        period = time.monotonic() - before.time
+        if period < self._interval:
             return
         self._start_period()
-        seconds["runs"] = self._start[1] - ran
-        shares = {name: round(min(1.0, value / (now - since)), 4) for name, value in seconds.items()}
-        self._report("pace", **shares, links=link_utilization(before, self._start[2], now - since))
+        after = self._start
+        seconds["runs"] = after.runnable_seconds - before.runnable_seconds
+        shares = {name: _share(value, period) for name, value in seconds.items()}
+        self._report("pace", **shares, links=link_utilization(before.links, after.links, period))
+
+
+def _share(seconds: float, period: float) -> float:
+    return round(min(1.0, seconds / period), 4)
 
 
 meter: Meter | None = None
@@ -176,7 +189,7 @@ def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: f
     sizes: dict[str, int] = {}
     for connection, (endpoints, busy, acked) in after.items():
         _, busy_before, acked_before = before.get(connection, (endpoints, 0.0, 0))
-        shares[endpoints] = max(shares.get(endpoints, 0.0), round(min(1.0, (busy - busy_before) / seconds), 4))
+        shares[endpoints] = max(shares.get(endpoints, 0.0), _share(busy - busy_before, seconds))
         sizes[endpoints] = sizes.get(endpoints, 0) + acked - acked_before
     threshold = MIN_TRAFFIC * max(sizes.values(), default=0)
     return {endpoints: share for endpoints, share in shares.items() if sizes[endpoints] > threshold}
@@ -185,7 +198,8 @@ def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: f
 def watch(report: Send) -> None:
     """Starts to report the utilization and the number of optimizer steps."""
     global meter
-    meter = rank_meter = Meter(report)
+    rank_meter = Meter(report)
+    meter = rank_meter
     count = 0
     sent = float("-inf")
 

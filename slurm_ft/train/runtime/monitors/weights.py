@@ -57,7 +57,8 @@ def sampling_interval(cost: float, step_seconds: float) -> int:
     if step_seconds <= 0:
         return 1
     wanted = cost / (MAX_OVERHEAD * step_seconds)
-    return 1 << max(0, int(wanted)).bit_length()
+    exponent = max(0, int(wanted)).bit_length()
+    return 1 << exponent  # the next power of two
 
 
 class SamplingSchedule:
@@ -68,7 +69,8 @@ class SamplingSchedule:
     """
 
     def __init__(self) -> None:
-        self.cost = self._spent = 0.0
+        self.cost = 0.0
+        self._spent = 0.0
         self._warm = False
         self._first: float | None = None
         self._commits = 0
@@ -79,8 +81,11 @@ class SamplingSchedule:
             self._first = now
             return True
         self._commits += 1
-        early = self._spent < STARTUP_BUDGET and step & (step - 1) == 0
-        return early or step % sampling_interval(self.cost, (now - self._first) / self._commits) == 0
+        is_power_of_two = step & (step - 1) == 0
+        if is_power_of_two and self._spent < STARTUP_BUDGET:
+            return True
+        step_seconds = (now - self._first) / self._commits
+        return step % sampling_interval(self.cost, step_seconds) == 0
 
     def record_cost(self, seconds: float) -> None:
         """Records how long the last fingerprint took."""
@@ -120,7 +125,8 @@ class AsyncFingerprint:
     """A fingerprint that an accelerator computes and copies to the host without blocking."""
 
     def __init__(self, torch: Any, device: Any, compute: Callable[[], Any]) -> None:
-        self._start, self._done = (torch.Event(device=device, enable_timing=True) for _ in range(2))
+        self._start = torch.Event(device=device, enable_timing=True)
+        self._done = torch.Event(device=device, enable_timing=True)
         self._start.record()
         values = compute()
         pinned = torch.empty_like(values, device="cpu", pin_memory=True)
@@ -129,7 +135,9 @@ class AsyncFingerprint:
 
     def poll(self) -> tuple[list[float], float] | None:
         """Returns the fingerprint and the seconds that it took on the device, or None if it is not ready."""
-        return (self._values.tolist(), self._start.elapsed_time(self._done) / 1000) if self._done.query() else None
+        if not self._done.query():
+            return None
+        return self._values.tolist(), self._start.elapsed_time(self._done) / 1000
 
 
 class WeightMonitor(logging.Handler):
@@ -164,6 +172,7 @@ class WeightMonitor(logging.Handler):
         return sys.modules["torch"]
 
     def before_update(self, optimizer: Any, step: int) -> None:
+        """Reports once that the program trains, and then fingerprints the weights of some commits."""
         vote = self._vote
         self._vote = None
         try:
@@ -203,10 +212,12 @@ class WeightMonitor(logging.Handler):
 
     def _fetch(self, fields: WeightSample, pending: AsyncFingerprint) -> None:
         result = pending.poll()
-        if result:
-            self._pending = None
-            self._schedule.record_cost(max(self._schedule.cost, result[1]))
-            self._send(fields, result[0])
+        if result is None:
+            return
+        values, device_seconds = result
+        self._pending = None
+        self._schedule.record_cost(max(self._schedule.cost, device_seconds))
+        self._send(fields, values)
 
     def _send(self, fields: WeightSample, result: list[float]) -> None:
         self._report("weights", **fields, norm=result[0], sums=result[1:])
@@ -217,8 +228,10 @@ class WeightMonitor(logging.Handler):
         They must if DistributedDataParallel spans them, or if they have no process group and so cannot have split the
         model.
         """
-        if self._ranks == 1 or any(map(is_shard, parameters)):
-            return self._ranks == 1
+        if self._ranks == 1:
+            return True
+        if any(map(is_shard, parameters)):
+            return False
         if world_size() == 1:
             return True
         spanning = [wrapper for wrapper in live_ddp_wrappers() if wrapper.process_group.size() == self._ranks]
@@ -233,7 +246,8 @@ def add_ddp(wrapper: Any) -> None:
 
 def live_ddp_wrappers() -> list[Any]:
     """Returns this process's DistributedDataParallel wrappers, newest first."""
-    return [wrapper for reference in reversed(_ddp_wrappers) if (wrapper := reference()) is not None]
+    wrappers = [reference() for reference in reversed(_ddp_wrappers)]
+    return [wrapper for wrapper in wrappers if wrapper is not None]
 
 
 _ddp_wrappers: list[weakref.ref[Any]] = []

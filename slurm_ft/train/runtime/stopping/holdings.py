@@ -56,7 +56,7 @@ class HoldingsLog:
             self.record(unlock=path)
 
     def on_success(self) -> None:
-        """A file that a program leaves behind when it succeeds is meant to stay."""
+        """Releases all locks. A file that a program leaves behind when it succeeds is meant to stay."""
         for inode in list(self._locks):
             self._release(inode)
 

@@ -28,6 +28,7 @@ _lock = threading.Lock()
 
 
 def receive(command: Mapping[str, Any]) -> None:
+    """Stores the agent's command to pause or to go on, unless a newer one has arrived."""
     global _command
     with _lock:  # each command arrives in its own thread
         if command["number"] > _command["number"]:
@@ -55,7 +56,8 @@ def requested(method: str) -> str:
 def hold(id: str, step: int, error: str = "") -> None:
     """Blocks while the request `id` is open. Returns at once for any other ID. An `error` calls a move off."""
     channel = progress.channel()
-    if channel is None or not id or _command["id"] != id:
+    is_open = bool(id) and _command["id"] == id
+    if channel is None or not is_open:
         return
     channel.send("paused", id=id, step=step, error=error)
     channel.flush()
@@ -64,7 +66,13 @@ def hold(id: str, step: int, error: str = "") -> None:
 
 
 def _script_ends_by_itself() -> bool:
-    """A script's SIGTERM handler may only set a flag, on which its loop saves and exits."""
+    """Returns whether the pause must end, so that the script can react to a stop.
+
+    A script's SIGTERM handler may only set a flag, on which its loop saves and exits.
+    """
     if _command["method"] != STOP or not sigterm.is_handled_by_script():
         return False
-    return sigterm.received or not sigterm.watch()
+    if sigterm.received:
+        return True
+    can_notice_sigterm = sigterm.watch()
+    return not can_notice_sigterm

@@ -54,7 +54,10 @@ def is_handled_by_script() -> bool:
 
 
 def _on_sigterm(*_: object) -> None:
-    """Python runs handlers only between bytecodes of the main thread, so `_watch_signals` usually comes first."""
+    """Handles SIGTERM in a new thread.
+
+    Python runs handlers only between bytecodes of the main thread, so `_watch_signals` usually comes first.
+    """
     threading.Thread(target=_terminate, name="slurm-ft checkpoint", daemon=False).start()
 
 
@@ -90,13 +93,14 @@ def _watch_signals(descriptor: int) -> None:
 def watch() -> bool:
     """Starts the thread that notices signals. Returns False if that is impossible, as beside asyncio's handlers."""
     global _wakeup_fd
-    if threading.current_thread() is not threading.main_thread():
+    if not _is_main_thread():
         return False
     if _wakeup_fd >= 0:
         return True
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
-    if (previous := signal.set_wakeup_fd(writer)) >= 0:
+    previous = signal.set_wakeup_fd(writer)
+    if previous >= 0:
         signal.set_wakeup_fd(previous)
         os.close(reader)
         os.close(writer)
@@ -106,22 +110,27 @@ def watch() -> bool:
     return True
 
 
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
 def _install() -> None:
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and watch():
         signal.signal(signal.SIGTERM, _on_sigterm)
 
 
 def _remove_handler() -> None:
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+    if _is_main_thread() and signal.getsignal(signal.SIGTERM) is _on_sigterm:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _forget_after_fork() -> None:
     global _wakeup_fd
-    if _wakeup_fd < 0 or threading.current_thread() is not threading.main_thread():
+    if _wakeup_fd < 0 or not _is_main_thread():
         return
     _remove_handler()
-    if (current := signal.set_wakeup_fd(-1)) != _wakeup_fd:
+    current = signal.set_wakeup_fd(-1)
+    if current != _wakeup_fd:  # the program has installed its own
         signal.set_wakeup_fd(current)
     os.close(_wakeup_fd)
     _wakeup_fd = -1

@@ -12,7 +12,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order
-from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, RollCallAnswer, assign
+from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource
@@ -334,12 +334,12 @@ class GlobalBatchLoader:
         sync = self._sync
         work = self._work
         count = self._count()
-        own = RollCallAnswer(self._ability(), frozenset(work.held))
+        own = MemberStatus(self._ability(), frozenset(work.held))
         rows = gather_rows(sync.manager, [work.rejections, *own.row(count)], sync.state.device())
         if failed_in_any_rank(sync.manager, replica()):
             return True
         work.rejections = max(int(row[0]) for row in rows)
-        shares = assign([RollCallAnswer.from_row(row[1:]) for row in rows], count)
+        shares = assign([MemberStatus.from_row(row[1:]) for row in rows], count)
         if shares is None:
             sync.manager.reject("no replica is ready to compute this step")
             return not sync.jumped

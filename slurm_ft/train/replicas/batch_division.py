@@ -1,13 +1,12 @@
 """Divides the micro-batches of a global batch among the members of a quorum.
 
 Micro-batches are numbered from 0 in each training step, and each number stands for one micro-batch in every rank of a
-replica. In a *roll call*, the members gather each other's `RollCallAnswer.row`, and all of them derive the same shares.
+replica. The members gather each other's `MemberStatus.row`, and all of them derive the same shares from those.
 """
 
 from __future__ import annotations
 
 import enum
-import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -17,29 +16,31 @@ MAX_REJECTIONS = 3
 
 class Ability(enum.IntEnum):
     UNABLE = 0
-    """Its script is at another step, or it is being healed: such a member adds zeros to the roll call."""
+    """Its script is at another step, or it is being healed: the row of such a member is all zeros."""
     LAST_RESORT = 1
     """It has computed a non-finite gradient in this step, so its node may be faulty."""
     ABLE = 2
 
 
-class RollCallAnswer(NamedTuple):
-    """A member's answer to the roll call: whether it can compute, and the micro-batches that are in its gradient."""
+class MemberStatus(NamedTuple):
+    """Whether a member can compute, and the micro-batches that are in its gradient."""
 
     ability: Ability
     held: frozenset[int]
 
     def row(self, count: int) -> list[float]:
-        """Returns this answer as numbers, for a step of `count` micro-batches."""
-        return [float(self.ability), *(float(number in self.held) for number in range(count))]
+        """Returns this status as numbers: the ability, and a flag for each of the step's `count` micro-batches."""
+        flags = [float(number in self.held) for number in range(count)]
+        return [float(self.ability), *flags]
 
     @staticmethod
-    def from_row(row: Sequence[float]) -> RollCallAnswer:
-        ability, *held = row
-        return RollCallAnswer(Ability(int(ability)), frozenset(itertools.compress(itertools.count(), held)))
+    def from_row(row: Sequence[float]) -> MemberStatus:
+        ability, *flags = row
+        held = frozenset(number for number, flag in enumerate(flags) if flag)
+        return MemberStatus(Ability(int(ability)), held)
 
 
-def assign(members: Sequence[RollCallAnswer], count: int) -> list[set[int]] | None:
+def assign(members: Sequence[MemberStatus], count: int) -> list[set[int]] | None:
     """Returns each member's share of `count` micro-batches, or None if nobody can compute.
 
     A member keeps what it holds, unless an earlier one holds some of it too: a part of a gradient cannot be taken back.
@@ -51,8 +52,10 @@ def assign(members: Sequence[RollCallAnswer], count: int) -> list[set[int]] | No
     missing = set(range(count))
     shares = []
     for member in members:
-        shares.append(set(member.held) if member.held <= missing else set())
-        missing -= shares[-1]
+        can_keep = member.held <= missing
+        share = set(member.held) if can_keep else set()
+        shares.append(share)
+        missing -= share
     added = {index: 0 for index, member in enumerate(members) if member.ability == best}
     for number in sorted(missing):
         least_busy = min(added, key=lambda index: (added[index], len(shares[index])))

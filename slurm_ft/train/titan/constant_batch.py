@@ -23,7 +23,7 @@ from typing import Any, cast
 import torch
 
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, RollCallAnswer, assign
+from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows, sum_across
 from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.state.rng import seed_all
@@ -106,7 +106,7 @@ class ConstantBatch:
     def _first_shares(self) -> dict[int, Share]:
         """Returns the share with which each computing member begins, by replica."""
         workers = self._members.workers()
-        usual = [RollCallAnswer(Ability.ABLE, frozenset(self._data.usual_share(replica))) for replica in workers]
+        usual = [MemberStatus(Ability.ABLE, frozenset(self._data.usual_share(replica))) for replica in workers]
         shares = assign(usual, self._data.micro_batches)
         assert shares is not None  # all of them are able
         return dict(zip(workers, shares, strict=True))
@@ -122,11 +122,11 @@ class ConstantBatch:
         """Divides the missing micro-batches. Returns this replica's new share, or None if the step has failed."""
         count = self._data.micro_batches
         ability = Ability.LAST_RESORT if self._gradient.was_nonfinite else Ability.ABLE
-        own = RollCallAnswer(ability, frozenset(held))
+        own = MemberStatus(ability, frozenset(held))
         rows = gather_rows(self._manager, own.row(count), self._trainer.device)
         if failed_in_any_rank(self._manager, self._trainer.group):
             return None
-        shares = assign([RollCallAnswer.from_row(row) for row in rows], count)
+        shares = assign([MemberStatus.from_row(row) for row in rows], count)
         if not shares:
             return None
         return shares[int(self._manager.last_quorum.replica_rank)]

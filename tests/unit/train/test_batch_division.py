@@ -2,7 +2,7 @@
 
 import pytest
 
-from slurm_ft.train.replicas.batch_division import Ability, RollCallAnswer, assign
+from slurm_ft.train.replicas.batch_division import Ability, MemberStatus, assign
 
 
 @pytest.mark.parametrize(
@@ -16,4 +16,4 @@ from slurm_ft.train.replicas.batch_division import Ability, RollCallAnswer, assi
     ],
 )
 def test_each_micro_batch_goes_to_one_member(members, shares):
-    assert assign([RollCallAnswer(ability, frozenset(held)) for ability, held in members], 6) == shares
+    assert assign([MemberStatus(ability, frozenset(held)) for ability, held in members], 6) == shares

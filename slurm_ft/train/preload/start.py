@@ -25,7 +25,7 @@ def hand_over(command: Sequence[str], entry: str) -> None:
     index = program_index(command)
     if index is None or command[index] == "-c":
         return
-    flags = command[1:index]
+    flags = list(command[1:index])
     if os.environ.get("PYTHONUNBUFFERED"):  # has the effect of -u, which would make a second zygote of the same program
         flags = [flag for flag in flags if flag != "-u"]
     with contextlib.suppress(OSError, KeyError, ValueError):  # a wrapper may have removed any variable

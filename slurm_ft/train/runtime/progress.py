@@ -136,7 +136,7 @@ class Channel:
                 _execute(json.loads(packet))
 
 
-def _execute(command: dict[str, Any]) -> None:
+def _execute(command: Any) -> None:
     handler = COMMANDS.get(str(command.get("type")))
     if handler is not None:  # use a thread, so that a slow handler does not delay later commands
         threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()

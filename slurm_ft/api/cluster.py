@@ -23,9 +23,11 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import NODE_SETTINGS, with_settings
 from slurm_ft.submit import local_run, slurm_job
+from slurm_ft.submit.job_request import JobRequest, options_of, prepare
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, sbatch_value
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.starting_point import announce
+from slurm_ft.submit.submitted_run import check_shared
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
@@ -112,7 +114,7 @@ class Cluster:
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
             request = self._job_request(spec, folder, settings)
-            check_titan_versions(spec.replica, slurm_job.options_of(request), request.setup)
+            check_titan_versions(spec.replica, options_of(request), request.setup)
             self._check_shared(Path(request.run_dir), spec.hosts)
             submitted = slurm_job.submit_run(request, shared=True)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
@@ -190,9 +192,9 @@ class Cluster:
     def _check_shared(self, folder: Path, nodes: int | None) -> None:
         if not self._shared:
             hint = "pass Cluster(runs=...) a directory on a shared file system, or shared=True if this one is shared"
-            slurm_job.check_shared(folder, nodes, hint)
+            check_shared(folder, nodes, hint)
 
-    def _mesh_request(self, nodes: int, name: str, is_repeatable: bool = False) -> slurm_job.JobRequest:
+    def _mesh_request(self, nodes: int, name: str, is_repeatable: bool = False) -> JobRequest:
         if nodes < 1:
             raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
         self._check_shared(self._runs, None)
@@ -207,11 +209,11 @@ class Cluster:
         used = settings.without((*IGNORED_SETTINGS, "state_interface"))  # the job sets the interface
         return with_settings(replace(spec, cluster=self.kind), used, os.environ).validate()
 
-    def _job_request(self, spec: RunSpec, folder: str | None, settings: config.Settings) -> slurm_job.JobRequest:
+    def _job_request(self, spec: RunSpec, folder: str | None, settings: config.Settings) -> JobRequest:
         turned_off = [name for name, value in self._options.items() if value is None or value is False]
         named, flags = _sbatch_options(self._options)
-        request = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings.without(turned_off))
-        if warning := short_limit_warning(slurm_job.options_of(request).get("time"), warning_seconds(spec.policy)):
+        request = prepare(spec, self._runs, folder, named, flags, self._setup, settings.without(turned_off))
+        if warning := short_limit_warning(options_of(request).get("time"), warning_seconds(spec.policy)):
             print_status(f"warning: {warning}")
         # A new variable in the spec would make a finished run of an earlier release count as changed.
         if interface := settings.defaults().get("state_interface"):

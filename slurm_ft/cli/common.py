@@ -132,8 +132,8 @@ def print_message(message: str) -> None:
     click.echo(message, err=True)
 
 
-def warn(*warnings: str) -> None:
-    """Prints each nonempty warning."""
+def warn(*warnings: str | None) -> None:
+    """Prints each warning that is neither None nor empty."""
     for warning in filter(None, warnings):
         print_message(f"warning: {warning}")
 

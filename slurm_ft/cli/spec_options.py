@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -178,9 +179,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
     Raises SpecError listing every problem.
     """
     preset = preset_of(options)
-    # The preset knows the program better than the job's `--signal` does.
-    if preset.save_signal and (options.get("signal_is_warning") or not options["save_signal"]):
-        options = {**options, "save_signal": preset.save_signal, "signal_is_warning": False}
+    options = _with_signal_of(preset, options)
     timeouts = given_timeouts(options)
     own = RunSpec(
         name=options["name"] or default_name(options["command"]),
@@ -194,35 +193,67 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
         force_resume=options["force_resume"],
         layout=options["layout"],
     )
-    given = [key.name for key in config.KEYS if key.kind != "texts" and options.get(key.name) is not None]
-    given += [SETTINGS[name].field for name in timeouts]
+    given = _overridden_settings(options) + [SETTINGS[name].field for name in timeouts]
     spec = with_settings(own, common.current_settings(), os.environ, given)
     periodic_signal = bool(spec.policy.save_every) and _is_signal_harmless(options)
     binds = spec.replica.binds if spec.replica.image else ()
-    return replace(spec, replica=replace(spec.replica, periodic_signal=periodic_signal, binds=binds)).validate()
+    replica = replace(spec.replica, periodic_signal=periodic_signal, binds=binds)
+    return replace(spec, replica=replica).validate()
+
+
+def _with_signal_of(preset: Preset, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the options with the preset's save signal, unless the user has passed `--save-signal`.
+
+    The preset knows the program better than the job's `--signal` does.
+    """
+    is_users_choice = options["save_signal"] and not options.get("signal_is_warning")
+    if is_users_choice or not preset.save_signal:
+        return options
+    return {**options, "save_signal": preset.save_signal, "signal_is_warning": False}
+
+
+def _overridden_settings(options: Mapping[str, Any]) -> list[str]:
+    """Returns the names of the settings that a given option replaces. None replaces a list."""
+    names = [key.name for key in config.KEYS if key.kind != "texts"]
+    return [name for name in names if options.get(name) is not None]
+
+
+def _value(options: Mapping[str, Any], name: str, default: Any) -> Any:
+    """Returns an option's value, which may be 0, or `default` if it is not given."""
+    return default if options[name] is None else options[name]
+
+
+def _rank_environment(options: Mapping[str, Any]) -> dict[str, str]:
+    environment = parse_env_options(options["environment"])
+    if options["state_transport"]:
+        environment[env.STATE_TRANSPORT] = options["state_transport"]
+    if options["state_interface"]:
+        environment[env.STATE_INTERFACE] = options["state_interface"]
+    return environment
+
+
+def _on_demand_copies(options: Mapping[str, Any]) -> int:
+    """Returns the copies of each snapshot if the program asks for a keeper, or 0 if it gets none."""
+    if options["keeper"] == "off":
+        return 0
+    return 1 if options["copies"] == 1 else MAX_COPIES
 
 
 def _replica_spec(options: Mapping[str, Any], ranks_per_node: int, preset: Preset) -> ReplicaSpec:
-    environment = (
-        parse_env_options(options["environment"])
-        | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"])
-        | _variable_if_set(env.STATE_INTERFACE, options["state_interface"])
-    )
-    on_demand_copies = 1 if options["copies"] == 1 else MAX_COPIES
     return ReplicaSpec(
         command=tuple(options["command"]),
         hosts=options["nodes_per_replica"],
         ranks_per_host=ranks_per_node,
-        environment=environment,
+        environment=_rank_environment(options),
         zygote=options["zygote"],
         save_signal=_signal_name(options["save_signal"]),
         keeper=options["keeper"] or "off",
         standby=options["standby"],
         image=options["image"] or "",
         binds=tuple(options["binds"]),
-        copies=1 if options["copies"] is None else options["copies"],
+        copies=_value(options, "copies", 1),
         compile_cache=options["compile_cache"],
-        on_demand_copies=0 if options["keeper"] == "off" else on_demand_copies,
+        on_demand_copies=_on_demand_copies(options),
         adapters=options["adapters"],
         pin_files=options["pin_files"],
         preset=preset,
@@ -240,9 +271,9 @@ def _policy(options: Mapping[str, Any]) -> Policy:
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
         save_every=options["save_every"] or "",
-        keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
+        keep_saves=_value(options, "keep_saves", _DEFAULTS.keep_saves),
         requeue=options["requeue"],
-        max_requeues=_DEFAULTS.max_requeues if options["max_requeues"] is None else options["max_requeues"],
+        max_requeues=_value(options, "max_requeues", _DEFAULTS.max_requeues),
         require_protection=options["require_protection"],
     )
 
@@ -261,6 +292,7 @@ def _host_spec(options: Mapping[str, Any]) -> HostSpec:
 
 
 def preset_of(options: Mapping[str, Any]) -> Preset:
+    """Returns the preset that `--preset` names, or an empty one, with `--checkpoints` and `--resume-args` applied."""
     preset = Preset()
     if options["preset"]:
         configured = common.current_settings().presets
@@ -281,10 +313,6 @@ def _is_signal_harmless(options: Mapping[str, Any]) -> bool:
     return not is_fatal and not options.get("signal_is_warning")
 
 
-def _variable_if_set(variable: str, text: str | None) -> dict[str, str]:
-    return {variable: text} if text else {}
-
-
 def _signal_name(text: str) -> str:
     """Normalizes USR1, usr1 and SIGUSR1 to SIGUSR1."""
     name = text.upper()
@@ -293,7 +321,7 @@ def _signal_name(text: str) -> str:
 
 def parse_env_options(items: Sequence[str]) -> dict[str, str]:
     """Parses NAME=VALUE options. Raises SpecError for a malformed one."""
-    invalid = [item for item in items if not item.partition("=")[0] or "=" not in item]
+    invalid = [item for item in items if "=" not in item or item.startswith("=")]
     if invalid:
         raise SpecError([(f"--env `{item}` has no `=`", "write --env NAME=VALUE") for item in invalid])
     return dict(item.split("=", 1) for item in items)
@@ -306,14 +334,20 @@ def default_name(command: Sequence[str]) -> str:
     command = main_program(command)
     if detect_launcher(command):
         command = strip_launcher(command) or command
-    command = split_program_flag(command)
-    name = command[0]
-    index = program_index(command) if is_python(name) else None
-    if index is not None:
-        name = command[index + 1] if command[index] == "-m" and index + 1 < len(command) else command[index]
-    return folder_name(Path(name).stem.rpartition(".")[2])
+    program = _program_of(split_program_flag(command))
+    return folder_name(Path(program).stem.rpartition(".")[2])
+
+
+def _program_of(command: Sequence[str]) -> str:
+    """Returns the script or the module that a Python command runs, or else the command's executable."""
+    index = program_index(command) if is_python(command[0]) else None
+    if index is None:
+        return command[0]
+    names_module = command[index] == "-m" and index + 1 < len(command)
+    return command[index + 1] if names_module else command[index]
 
 
 def folder_name(text: str) -> str:
     """Replaces characters that are unsafe in a directory name."""
-    return "".join(letter if letter.isalnum() or letter in "._-" else "-" for letter in text).strip("-") or "run"
+    name = re.sub(r"[^\w.-]", "-", text).strip("-")
+    return name or "run"

@@ -31,24 +31,26 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
-from slurm_ft.submit import arrays, local_run, slurm_job
+from slurm_ft.submit import arrays, local_run
+from slurm_ft.submit.batch_script import script_for
 from slurm_ft.submit.chain import submit_chain
+from slurm_ft.submit.job_request import JobRequest, check_allowed, options_of, prepare
 from slurm_ft.submit.job_settings import job_settings, parse_arguments
 from slurm_ft.submit.placement import local_placement
 from slurm_ft.submit.program_checks import check_before_queue, check_dashes, check_here, check_image
-from slurm_ft.submit.script_submission import avoiding_bad_nodes, submit_script
+from slurm_ft.submit.script_submission import ScriptSubmission, avoiding_bad_nodes, submit_script
 from slurm_ft.submit.scripts import prologue, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
-from slurm_ft.submit.slurm_job import (
+from slurm_ft.submit.slurm_job import submit_run
+from slurm_ft.submit.starting_point import announce
+from slurm_ft.submit.submitted_run import (
     Submitted,
     after_submission,
-    check_allowed,
-    prepare,
+    check_shared,
+    record_submission,
     reserve_run_folder,
-    submit_run,
 )
-from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
@@ -152,11 +154,13 @@ def _submit_command(
     submit: Callable[[dict[str, Any], RunSpec], Submitted | None],
 ) -> None:
     """Submits a command and follows its run. `submit` returns None if there is no run to follow."""
-    given = (options["ranks_per_node"], gpus or None, 1)
-    ranks = next(number for number in given if number is not None)
+    ranks = options["ranks_per_node"]
+    if ranks is None:
+        ranks = gpus or 1
     spec = make_spec(options, cluster, ranks)
     since = _existing_log_size(options["run_dir"])
-    if options["no_wait"] or options["parsable"] or options["dry_run"]:  # otherwise the ranks' own warnings follow
+    follows_run = not any(options[name] for name in ("no_wait", "parsable", "dry_run"))
+    if not follows_run:  # otherwise the ranks' own warnings follow
         warn(*run_warnings(spec))
     submitted = submit(options, spec)
     if submitted is None:
@@ -170,12 +174,15 @@ def _gpus_of_job(options: dict[str, Any]) -> int | None:
         return int(options["gpus_per_node"])
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
     own = {"nodes": str(nodes), **parse_arguments(options["sbatch_args"])}
-    return sbatch_lines.gpus_per_node(job_settings(current_settings(), own, os.environ).options() | own)
+    site = job_settings(current_settings(), own, os.environ)
+    return sbatch_lines.gpus_per_node(site.options() | own)
 
 
 def _existing_log_size(run_dir: str | None) -> int:
     """Returns the size of the event log that earlier jobs wrote in this run folder."""
-    return log_size(RunPaths(run_dir).events) if run_dir and naming.is_fixed(run_dir) else 0
+    if not run_dir or not naming.is_fixed(run_dir):
+        return 0
+    return log_size(RunPaths(run_dir).events)
 
 
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
@@ -184,12 +191,10 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     settings = current_settings()
     check_allowed(options["sbatch_args"], settings.get_list("allowed_sbatch_args"))
     if options["dry_run"]:
-        for name, value in request.variables.items():
-            click.echo(f"{name}={shlex.quote(value)} \\")
-        click.echo(shlex.join(request.argv()))
+        _show_sbatch_command(request)
         return
     if run_dir and not options["local_run_dir"]:
-        slurm_job.check_shared(Path(run_dir), nodes)
+        check_shared(Path(run_dir), nodes)
     site = with_settings(RunSpec(script.name, ReplicaSpec(options["command"])), settings, os.environ)
     request = avoiding_bad_nodes(request, site.host)
 
@@ -207,12 +212,17 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     paths = RunPaths(naming.expand(queued, first.job_id))
     with after_submission(links):
         paths.create()
-        slurm_job.record_submission(paths, script.name, links)
+        record_submission(paths, script.name, links)
     if run_dir != queued and not options["parsable"]:
         click.echo("note: the job chooses its run folder when it starts; the path below will lead to it", err=True)
-    _show_and_follow(
-        options, script.name, Submitted(first.job_id, paths, first.cluster), "slurm", since, is_script=True
-    )
+    submitted = Submitted(first.job_id, paths, first.cluster)
+    _show_and_follow(options, script.name, submitted, "slurm", since, is_script=True)
+
+
+def _show_sbatch_command(request: ScriptSubmission) -> None:
+    for name, value in request.variables.items():
+        click.echo(f"{name}={shlex.quote(value)} \\")
+    click.echo(shlex.join(request.argv()))
 
 
 def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -> None:
@@ -231,14 +241,17 @@ def _show_and_follow(
         click.echo(job_id)
         return
     uses_slurm = backend_of(cluster).uses_slurm
-    click.echo(f"submitted {name} as {'job ' if uses_slurm else ''}{job_id}", err=True)
+    job = f"job {job_id}" if uses_slurm else job_id
+    click.echo(f"submitted {name} as {job}", err=True)
     click.echo(f"run folder: {submitted.paths.root}", err=True)
     if options["no_wait"]:
         return
     code = follow_run(submitted.paths, job_id, cluster, submitted.cluster, since, options["verbose"], is_script)
-    if 0 < code < 128 and uses_slurm:  # a setup line may have failed without ending the script
-        for log in SlurmClient(cluster=submitted.cluster).log_files(job_id)[-1:]:
-            click.echo(f"job log: {log}", err=True)
+    has_failed = 0 < code < 128  # higher codes stand for signals
+    if has_failed and uses_slurm:  # a setup line may have failed without ending the script
+        logs = SlurmClient(cluster=submitted.cluster).log_files(job_id)
+        if logs:
+            click.echo(f"job log: {logs[-1]}", err=True)
     sys.exit(code)
 
 
@@ -253,6 +266,7 @@ def _check_sbatch(dry_run: bool) -> None:
 
 
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
+    """Checks a run and starts it on this machine. Returns None for a dry run."""
     warn(*check_here(spec.replica))
     check_launcher(spec.replica)
     check_titan_versions(spec.replica, {}, is_dry_run=options["dry_run"])
@@ -268,31 +282,43 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 
 
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
+    """Checks a run and submits its job. Returns None for a dry run, and for an array of separate runs."""
     check_image(spec.replica.image)
-    named = typed_sbatch_options(options)
-    runs = Path(options["runs"])
-    extra = options["sbatch_args"]
-    setup = options["setup"]
-    request = replace(
-        prepare(spec, runs, options["run_dir"], named, extra, setup, current_settings()),
-        tail=options["tail"],
-        verbose=options["verbose"],
+    request = _job_request(options, spec)
+    _check_job(options, request)
+    announce(spec, Path(options["runs"]), options["run_dir"])
+    if options["dry_run"]:
+        click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
+        click.echo(script_for(request), nl=False)
+        return None
+    submitted = submit_run(request, options["local_run_dir"], options["chain"])
+    if arrays.has_separate_runs(options_of(request), request.run_dir):
+        _show_array(options, spec.name, submitted.job_id, request.run_dir)
+        return None
+    return submitted
+
+
+def _job_request(options: dict[str, Any], spec: RunSpec) -> JobRequest:
+    request = prepare(
+        spec,
+        runs=Path(options["runs"]),
+        run_dir=options["run_dir"],
+        named=typed_sbatch_options(options),
+        extra=options["sbatch_args"],
+        setup=options["setup"],
+        settings=current_settings(),
     )
-    job_options = slurm_job.options_of(request)
+    return replace(request, tail=options["tail"], verbose=options["verbose"])
+
+
+def _check_job(options: dict[str, Any], request: JobRequest) -> None:
+    """Prints warnings about a job. Raises UsageError if its run cannot start."""
+    spec = request.spec
+    job_options = options_of(request)
     check_titan_versions(spec.replica, job_options, request.setup, options["dry_run"])
-    check_titan(spec.replica, spec.replicas, "\n".join(setup), job_options)
+    check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]), job_options)
     warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))
         warn(*check_before_queue(spec.replica.command, surroundings, may_refuse=not options["dry_run"]))
     warn(arrays.check(job_options, request.run_dir, options["chain"]))
-    announce(spec, runs, options["run_dir"])
-    if options["dry_run"]:
-        click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
-        click.echo(slurm_job.render(request, shlex.join(slurm_job.batch_argv(request.folder))), nl=False)
-        return None
-    submitted = submit_run(request, options["local_run_dir"], options["chain"])
-    if arrays.has_separate_runs(job_options, request.run_dir):
-        _show_array(options, spec.name, submitted.job_id, request.run_dir)
-        return None
-    return submitted

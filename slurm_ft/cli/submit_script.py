@@ -180,7 +180,8 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     if is_elsewhere or has_image or current_settings().defaults().get("image"):
         return []
     # A variable may have been assigned in a branch that the job does not take.
-    is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
+    program_file = script_of(program) or ""
+    is_literal = program_file in (word.strip("\"'") for word in line.program)
     has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
     may_have_other_variables = has_unknown_options or "export" in (srun or ())
     is_known_titan = program[:1] == ("titan",) and not may_have_other_variables

@@ -36,7 +36,9 @@ from slurm_ft.slurm.client import JobView, SlurmClient, SubmittedJob
 from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import slurm_job
+from slurm_ft.submit.job_request import JobRequest
 from slurm_ft.submit.placement import head_address
+from slurm_ft.submit.submitted_run import after_submission
 from slurm_ft.util import private, search_path, secrets
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_log, write_json
@@ -152,7 +154,7 @@ def raise_stopped(number: int, frame: object) -> None:
     raise Stopped(128 + number)
 
 
-def allocate(request: slurm_job.JobRequest, partition: str, notify: Callable[[str], None]) -> Allocation:
+def allocate(request: JobRequest, partition: str, notify: Callable[[str], None]) -> Allocation:
     """Submits a job, and waits until it has contacted this process. Any exception cancels the job."""
     tether = Tether(client_address(partition), request.folder)
     environ_file = request.folder / f"{secrets.token_hex(8)}_environ.json"
@@ -205,12 +207,12 @@ def _check_srun(host: str, environ: Mapping[str, str]) -> None:
         )
 
 
-def launch(request: slurm_job.JobRequest, client: RunClient) -> Any:
+def launch(request: JobRequest, client: RunClient) -> Any:
     """Returns submitit's Job. Until that starts, a folder stands in for its runs, so that the commands find it."""
     client = replace(client, placeholder=request.run_dir)
     job, handle = slurm_job.submit_callable(request, client, "slurm_ft.mesh.program_parent")
     paths = RunPaths(request.run_dir.replace("%j", job.job_id))
-    with slurm_job.after_submission([job]):
+    with after_submission([job]):
         paths.root.mkdir(exist_ok=True)
         write_json(paths.submitted, {"name": request.spec.name, "job_id": job.job_id})
     return handle
@@ -226,7 +228,7 @@ def client_address(partition: str) -> str:
 
 
 def _await_contact(
-    request: slurm_job.JobRequest, job: SubmittedJob, tether: Tether, environ_file: Path, notify: Callable[[str], None]
+    request: JobRequest, job: SubmittedJob, tether: Tether, environ_file: Path, notify: Callable[[str], None]
 ) -> dict[str, str]:
     """Returns the environment for job steps: the job's, with what its `setup` lines have changed."""
     has_ended = JobWatch(RunPaths(request.folder), job.job_id, notify, cluster=job.cluster)

@@ -11,21 +11,21 @@ from slurm_ft.run_folder import naming
 
 
 def has_separate_runs(options: Mapping[str, str], run_dir: str) -> bool:
-    """`options` are the job's sbatch options."""
+    """Returns whether a job with these sbatch options is an array whose tasks have run folders of their own."""
     return "array" in options and naming.differs_by_task(run_dir)
 
 
-def check(options: Mapping[str, str], run_dir: str, chain: int) -> str:
+def check(options: Mapping[str, str], run_dir: str, chain: int) -> str | None:
     """Returns a warning if the tasks of an array share their folder. Raises UsageError if `--chain` would mix them."""
     if "array" not in options:
-        return ""
+        return None
     if chain > 1 and "%j" in run_dir:
         raise UsageError(
             "with --chain, the later jobs of an array cannot find a run folder that is named after a job ID",
             "pass a folder such as `--run-dir runs/train-%A_%a`, or drop --chain: tasks are requeued at the time limit",
         )
     if naming.differs_by_task(run_dir):
-        return ""
+        return None
     overlap = "" if options["array"].endswith("%1") else ". Without `%1` in --array, a task fails while another runs"
     return (
         f"the tasks of this array share the run folder {run_dir}, so they are a chain: each continues the training of "

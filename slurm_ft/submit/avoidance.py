@@ -16,7 +16,7 @@ MAX_SHARE = 0.25
 
 
 def exclude_options(
-    host: HostSpec, options: Mapping[str, str], is_rejected: Callable[[tuple[str, ...]], object]
+    host: HostSpec, options: Mapping[str, str], is_rejected: Callable[[tuple[str, ...]], bool]
 ) -> tuple[str, ...]:
     """Returns an --exclude to put after the job's sbatch `options`, or nothing.
 

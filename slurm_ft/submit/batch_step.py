@@ -19,7 +19,9 @@ from slurm_ft.util import procfs
 
 def job_warnings(environ: Mapping[str, str] = os.environ) -> list[str]:
     """Returns warnings about the job's configuration, to print before the run starts."""
-    warnings = [warning] if (warning := signal_warning(environ)) else []
+    warnings = []
+    if warning := signal_warning(environ):
+        warnings.append(warning)
     if environ.get("SLURM_STEPMGR"):
         warnings.append(
             f"job steps are managed by the job's first node, {environ['SLURM_STEPMGR']} (--stepmgr): "

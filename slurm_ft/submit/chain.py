@@ -29,22 +29,30 @@ def submit_chain(count: int, submit_link: SubmitLink) -> list[SubmittedJob]:
 
     If Slurm rejects a link, the earlier ones are cancelled. The error then names any that could not be cancelled.
     """
-    links: list[SubmittedJob] = []
+    if count <= 1:
+        return [submit_link(0, "", ())]
+    links = [submit_link(1, "", ())]
     try:
-        for number in range(1, count + 1) if count > 1 else (0,):
-            dependency = (f"--dependency=afterany:{links[-1].job_id}",) if links else ()
-            links.append(submit_link(number, links[0].job_id if links else "", dependency))
+        for number in range(2, count + 1):
+            dependency = f"--dependency=afterany:{links[-1].job_id}"
+            links.append(submit_link(number, links[0].job_id, (dependency,)))
     except SlurmFTError as error:
-        queued = [
-            link.job_id
-            for link in reversed(links)
-            if isinstance(SlurmClient(cluster=link.cluster).cancel(link.job_id), Unreachable)
-        ]
+        queued = _cancel(links)
         if not queued:
             raise
         message = f"{error.message}; could not be cancelled: {', '.join(queued)} (run `scancel {' '.join(queued)}`)"
         raise type(error)(message, error.hint) from None
     return links
+
+
+def _cancel(links: list[SubmittedJob]) -> list[str]:
+    """Cancels the links, from the last to the first. Returns the IDs of those that may still be queued."""
+    queued = []
+    for link in reversed(links):
+        answer = SlurmClient(cluster=link.cluster).cancel(link.job_id)
+        if isinstance(answer, Unreachable):
+            queued.append(link.job_id)
+    return queued
 
 
 def record_chain(paths: RunPaths, links: list[SubmittedJob]) -> None:

@@ -24,11 +24,12 @@ UNLIMITED_SECONDS = 365 * 24 * 3600
 
 
 def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, environ: Mapping[str, str]) -> list[str]:
-    """`script` is None in an allocation from salloc."""
-    options = {**(script.options if script else {}), **sbatch_lines.options_from_environ(environ)}
+    """Returns warnings about the options of the current job. `script` is None in an allocation from salloc."""
+    script_options = script.options if script else {}
+    options = {**script_options, **sbatch_lines.options_from_environ(environ)}
     if "SLURM_OPEN_MODE" in environ:
         options["open-mode"] = environ["SLURM_OPEN_MODE"]
-    has_timer = script is not None and "signal" in script.options
+    has_timer = "signal" in script_options
     needs_signal = not has_timer and _has_time_limit(options, environ)
     # Slurm shows some options only in its accounting. That query is saved for the jobs that need it.
     needs_query = needs_signal or (nodes > 1 and _lacking(options, script, nodes, policy))
@@ -39,7 +40,7 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
         with contextlib.suppress(SlurmFTError):  # an invalid value that the command line has overridden
             warnings += script_warnings(replace(script, options=options), warning_seconds(policy))
     lacking = _lacking(options, script, nodes, policy)
-    knows_options = typed is not None or (script is not None and bool(script.options))  # not with --wrap
+    knows_options = typed is not None or bool(script_options)  # not with --wrap
     if lacking and knows_options:
         subject = "the script has" if typed is None else "the job has"
         remedy = "add that as an #SBATCH line, or use `slurm-ft submit`" if script else "pass that to salloc"
@@ -50,7 +51,7 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
 
 
 def _has_time_limit(options: Mapping[str, str], environ: Mapping[str, str]) -> bool:
-    """Asks Slurm, because the limit may come from the command line, the partition or the QOS."""
+    """Returns whether the job has a time limit, which may also come from the command line, the partition or the QOS."""
     with contextlib.suppress(SlurmFTError):
         job = SlurmClient(environ=environ).job(environ["SLURM_JOB_ID"])
         if isinstance(job, JobView):
@@ -90,7 +91,8 @@ def _lacking(options: Mapping[str, str], script: Script | None, nodes: int, poli
 
 def typed_options(environ: Mapping[str, str]) -> dict[str, str] | None:
     """Returns the options on the command line that has submitted the job, or None if Slurm does not know it."""
-    line = ""
-    with contextlib.suppress(SlurmFTError):
+    try:
         line = SlurmClient(environ=environ).submit_line(environ["SLURM_JOB_ID"])
+    except SlurmFTError:
+        return None
     return sbatch_lines.parse_options(line.split()[1:]) if line else None

@@ -10,6 +10,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.head.skipping import skip_reason
 from slurm_ft.health.slingshot import vni_warning
@@ -52,20 +53,30 @@ class SuperviseRun:
             job_record.write_only_run(paths.root, os.environ)
             if skip := skip_reason(paths, os.environ):
                 print(skip.message, file=sys.stderr)
-                if skip.code:
-                    raise SystemExit(skip.code)
+                _exit_if_nonzero(skip.code)
                 return
-            open_run(paths, spec)
-            for warning in filter(None, [*job_warnings(), vni_warning(spec, placement.hosts, os.environ)]):
-                print(f"warning: {warning}", file=sys.stderr)
-            with stream_to_job_log(paths, self.tail, self.verbose):
-                code = supervise_run(paths, placement, *time_limit_alarm(spec.policy, placement.job_id), spec=spec)
-            for line in exit_summary(paths, code):
-                print(line, file=sys.stderr)
+            code = self._supervise(spec, paths, placement)
         except SlurmFTError as error:
             error.show()
             code = error.exit_code
         cancel_job_if_stopped(code, os.environ)
-        if code:
-            # For any other exception submitit prints a traceback, which would bury the run's failure report.
-            raise SystemExit(code)
+        _exit_if_nonzero(code)
+
+    def _supervise(self, spec: RunSpec, paths: RunPaths, placement: HeadLocation) -> int:
+        """Runs the head until the run ends in this job, and returns the exit code."""
+        open_run(paths, spec)
+        for warning in [*job_warnings(), vni_warning(spec, placement.hosts, os.environ)]:
+            if warning:
+                print(f"warning: {warning}", file=sys.stderr)
+        with stream_to_job_log(paths, self.tail, self.verbose):
+            alarm = time_limit_alarm(spec.policy, placement.job_id)
+            code = supervise_run(paths, placement, *alarm, spec=spec)
+        for line in exit_summary(paths, code):
+            print(line, file=sys.stderr)
+        return code
+
+
+def _exit_if_nonzero(code: int) -> None:
+    if code:
+        # For any other exception submitit prints a traceback, which would bury the run's failure report.
+        raise SystemExit(code)

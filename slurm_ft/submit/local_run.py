@@ -29,7 +29,7 @@ from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
-from slurm_ft.submit.slurm_job import Submitted
+from slurm_ft.submit.submitted_run import Submitted
 from slurm_ft.util.coherence import open_for_writing
 from slurm_ft.util.files import read_json
 from slurm_ft.util.own_python import own_python

@@ -36,6 +36,8 @@ from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.stages import OWN_FOLDERS, ambiguity, stable_words
 from slurm_ft.util.files import read_json, write_json
 
+EXIT_CTRL_C = 128 + signal.SIGINT
+
 
 class _Run:
     """An existing run, as the job `job_id` sees it."""
@@ -75,12 +77,14 @@ class _Run:
         """Whether this job ran it until a requeue or Ctrl-C."""
         if not self._has_run_in_job:
             return False
-        return self.code == 128 + signal.SIGINT or not (self.is_reached or self.code in FINISHED)
+        if self.code == EXIT_CTRL_C:
+            return True
+        return not self.is_reached and self.code not in FINISHED
 
     @property
     def was_stopped(self) -> bool:
         """Whether the user has ended it, with `stop` or Ctrl-C."""
-        return self._ledger.state.stop_reason is Reason.USER_STOP or self.code == 128 + signal.SIGINT
+        return self._ledger.state.stop_reason is Reason.USER_STOP or self.code == EXIT_CTRL_C
 
     def is_same(self, spec: RunSpec) -> bool:
         return self.spec == with_recorded_layout(spec, self.paths)
@@ -126,6 +130,7 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str, is_named: bool = False)
 
 
 def _recognize(runs: list[_Run], spec: RunSpec, is_named: bool) -> _Run | None:
+    """Returns the run of this very command, if any. Raises RunFolderError if several fit and one is unfinished."""
     matches = [run for run in runs if run.is_same(spec)]
     if is_named and matches:
         return matches[0]
@@ -135,21 +140,25 @@ def _recognize(runs: list[_Run], spec: RunSpec, is_named: bool) -> _Run | None:
     # An argument such as a date may change in a later job. With no work left, it is rather the next value of a sweep.
     if not matches and any(run.code not in FINISHED for run in ahead):
         matches = [run for run in ahead if _words(run.spec) == _words(spec)]
-    unfinished = [run for run in matches if run.code not in FINISHED] if len(matches) > 1 else []
-    if unfinished:
-        raise ambiguity(str(unfinished[-1].paths.root))
+    if len(matches) > 1:
+        unfinished = [run for run in matches if run.code not in FINISHED]
+        if unfinished:
+            raise ambiguity(str(unfinished[-1].paths.root))
     return matches[0] if matches else None
 
 
 def _run_to_change(runs: list[_Run], spec: RunSpec) -> _Run | None:
     """Returns the run that a changed command resumes. `open_run` checks that they are compatible."""
     alike = [run for run in runs if program_of(run.spec.replica.command) == program_of(spec.replica.command)]
-    if interrupted := next((run for run in alike if run.was_interrupted), None):
+    for candidate in alike:
+        if not candidate.was_interrupted:
+            continue
         rivals = [run for run in _runs_ahead(alike) if run.is_of_job]
         if len(rivals) > 1:
-            raise ambiguity(str(interrupted.paths.root))
-        return interrupted
-    return next(iter(_after_last(runs, lambda run: run.is_of_job)), None)
+            raise ambiguity(str(candidate.paths.root))
+        return candidate
+    untouched = _after_last(runs, lambda run: run.is_of_job)
+    return untouched[0] if untouched else None
 
 
 def _runs_ahead(runs: list[_Run]) -> list[_Run]:
@@ -160,7 +169,12 @@ def _runs_ahead(runs: list[_Run]) -> list[_Run]:
 
 
 def _after_last(runs: list[_Run], condition: Callable[[_Run], bool]) -> list[_Run]:
-    return runs[max((number for number, run in enumerate(runs, 1) if condition(run)), default=0) :]
+    """Returns the runs that follow the last one which meets the condition, or all if none does."""
+    start = 0
+    for index, run in enumerate(runs):
+        if condition(run):
+            start = index + 1
+    return runs[start:]
 
 
 def _words(spec: RunSpec) -> list[str]:

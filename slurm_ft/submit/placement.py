@@ -41,17 +41,23 @@ def allocation_placement(environ: Mapping[str, str]) -> HeadLocation:
             "no Slurm allocation found in the environment",
             "call `slurm-ft run` in an sbatch script, use `slurm-ft submit`, or add `--cluster local`",
         )
-    hosts = tuple(expand(environ["SLURM_JOB_NODELIST"]))
+    hosts = _job_hosts(environ)
+    host = environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
+    others = [name for name in hosts if name != host]
+    return HeadLocation(environ["SLURM_JOB_ID"], hosts, host, head_address(host, environ, others))
+
+
+def _job_hosts(environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Expands the job's node list. Raises LaunchError if the result contradicts Slurm's node count."""
+    node_list = environ["SLURM_JOB_NODELIST"]
+    hosts = tuple(expand(node_list))
     count = environ.get("SLURM_JOB_NUM_NODES")
     if count and int(count) != len(hosts):
         raise LaunchError(
-            f"Slurm reports that the job has {count} nodes, but its node list `{environ['SLURM_JOB_NODELIST']}` "
-            f"contains {len(hosts)}",
+            f"Slurm reports that the job has {count} nodes, but its node list `{node_list}` contains {len(hosts)}",
             "please report this hostlist",
         )
-    host = environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
-    address = head_address(host, environ, [name for name in hosts if name != host])
-    return HeadLocation(environ["SLURM_JOB_ID"], hosts, host, address)
+    return hosts
 
 
 def head_address(host: str, environ: Mapping[str, str], others: Sequence[str] = ()) -> str:
@@ -59,7 +65,7 @@ def head_address(host: str, environ: Mapping[str, str], others: Sequence[str] = 
 
     Slurm itself connects to NodeAddr, so it works even where the node's own hostname does not.
     """
-    name = environ.get(env.ADDRESS) or _node_address(host, environ) or socket.gethostname()
+    name = environ.get(env.ADDRESS) or _node_address(host, environ)
     try:
         return reachable_address(name, others)
     except OSError as error:
@@ -69,15 +75,17 @@ def head_address(host: str, environ: Mapping[str, str], others: Sequence[str] = 
         ) from None
 
 
-def _node_address(host: str, environ: Mapping[str, str]) -> str | None:
+def _node_address(host: str, environ: Mapping[str, str]) -> str:
+    """Returns this node's NodeAddr, or its hostname if Slurm does not tell."""
     out = Commands(environ=environ).output("scontrol", "--oneliner", "show", "node", host)
     match = re.search(r"\bNodeAddr=(\S+)", out) if isinstance(out, str) else None
-    return match.group(1) if match else None
+    return match.group(1) if match else socket.gethostname()
 
 
 def check_gpus(placement: HeadLocation, environ: Mapping[str, str]) -> None:
     """Raises UsageError if the job's nodes have different GPU counts, which `--gpus=6` on two nodes allows."""
-    if len(placement.hosts) < 2 or not environ.keys() & {"SLURM_GPUS", "SLURM_GPUS_PER_TASK"}:
+    may_be_uneven = "SLURM_GPUS" in environ or "SLURM_GPUS_PER_TASK" in environ
+    if len(placement.hosts) < 2 or not may_be_uneven:
         return
     gpus = SlurmClient().gpus_by_host(placement.job_id)
     if len(set(gpus.values())) > 1:

@@ -48,35 +48,49 @@ def check_here(replica: ReplicaSpec) -> list[str]:
     problems = list(_missing_executable(command))
     # A launcher may have another directory, and a rank's own traceback says more about a syntax error.
     problems += _missing_script(command, is_certain=not detect_launcher(command))
-    problems += _syntax_error(command, is_certain=False) if _is_this_python(command) else ()
+    if _is_this_python(command):
+        problems += _syntax_error(command, is_certain=False)
     return _verdict(problems, may_refuse=True)
 
 
 def check_before_queue(command: Sequence[str], surroundings: ScriptSurroundings, may_refuse: bool) -> list[str]:
     """Checks the program of a job. Returns warnings. With `may_refuse`, raises UsageError if it cannot start."""
     script = script_of(command)
-    may_be_created = Path(script).name in surroundings.mentioned
-    if surroundings.directory is None or not command or EXPANSION.search(command[0]):
+    if not command or EXPANSION.search(command[0]):
         return []
-    problems = []
+    if surroundings.directory is None:
+        return []
+    problems: list[Problem] = []
     with contextlib.chdir(surroundings.directory):
-        if surroundings.has_same_environment and Path(command[0]).name not in surroundings.mentioned:
-            # Compute nodes may have programs that a login node lacks, but a job script is read here.
-            is_missing_job_script = command[0].endswith(JOB_SCRIPT_SUFFIXES) and not os.path.exists(command[0])
-            if is_missing_job_script and not shutil.which(command[0]):
-                hint = f"paths are relative to {Path.cwd()}"
-                problems.append(Problem(f"there is no job script `{command[0]}`", hint, surroundings.has_same_files))
-            else:
-                problems += [problem._replace(is_certain=False) for problem in _missing_executable(command)]
-        if script and not may_be_created and not EXPANSION.search(script):
-            # Outside its directory, they may also have other file systems.
-            is_known = surroundings.has_same_files and Path(os.path.abspath(script)).is_relative_to(Path.cwd())
-            problems += _missing_script(command, is_known)
-            problems += _syntax_error(
-                command, is_known and surroundings.has_same_environment and _is_this_python(command)
-            )
+        if surroundings.has_same_environment and not _may_be_created(command[0], surroundings):
+            problems += _executable_problems(command, surroundings)
+        if script and not _may_be_created(script, surroundings) and not EXPANSION.search(script):
+            problems += _script_problems(command, script, surroundings)
         advice = wrappers.cleared_environment_advice(command, {})
-    return _verdict(problems, may_refuse) + ([advice] if advice else [])
+    found = _verdict(problems, may_refuse)
+    if advice:
+        found.append(advice)
+    return found
+
+
+def _may_be_created(path: str, surroundings: ScriptSurroundings) -> bool:
+    return Path(path).name in surroundings.mentioned
+
+
+def _executable_problems(command: Sequence[str], surroundings: ScriptSurroundings) -> list[Problem]:
+    # Compute nodes may have programs that a login node lacks, but a job script is read here.
+    is_missing_job_script = command[0].endswith(JOB_SCRIPT_SUFFIXES) and not os.path.exists(command[0])
+    if is_missing_job_script and not shutil.which(command[0]):
+        hint = f"paths are relative to {Path.cwd()}"
+        return [Problem(f"there is no job script `{command[0]}`", hint, surroundings.has_same_files)]
+    return [problem._replace(is_certain=False) for problem in _missing_executable(command)]
+
+
+def _script_problems(command: Sequence[str], script: str, surroundings: ScriptSurroundings) -> list[Problem]:
+    # Outside the working directory, compute nodes may have other file systems.
+    is_same_file = surroundings.has_same_files and Path(os.path.abspath(script)).is_relative_to(Path.cwd())
+    has_same_grammar = surroundings.has_same_environment and _is_this_python(command)
+    return [*_missing_script(command, is_same_file), *_syntax_error(command, is_same_file and has_same_grammar)]
 
 
 def check_dashes(arguments: Iterable[str], origin: str) -> None:
@@ -94,6 +108,7 @@ def check_image(image: str) -> None:
 
 
 def _verdict(problems: Sequence[Problem], may_refuse: bool) -> list[str]:
+    """Returns the problems as warnings. With `may_refuse`, raises UsageError for one that is certain."""
     for problem in problems:
         if problem.is_certain and may_refuse:
             raise UsageError(problem.message, problem.hint)
@@ -109,23 +124,34 @@ def _missing_executable(command: Sequence[str]) -> Iterator[Problem]:
     name = expand_titan(command, sys.executable)[0]
     if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
         yield Problem(*missing_titan(), True)
-    elif shutil.which(name) is None and name.endswith(".py") and os.path.isfile(name):
-        yield Problem(f"there is no program `{name}` here", f"write `python {name}`", True)
     elif shutil.which(name) is None:
-        yield Problem(f"there is no program `{name}` here", "check its spelling, the PATH and loaded modules", True)
+        is_python_file = name.endswith(".py") and os.path.isfile(name)
+        hint = f"write `python {name}`" if is_python_file else "check its spelling, the PATH and loaded modules"
+        yield Problem(f"there is no program `{name}` here", hint, True)
 
 
-def script_of(command: Sequence[str]) -> str:
-    """Returns the file that Python, a launcher or a shell is to run, or ''."""
+def script_of(command: Sequence[str]) -> str | None:
+    """Returns the file that Python, a launcher or a shell is to run, if any."""
     if command and detect_launcher(command):
-        command = () if {"--no-python", "--no_python"} & set(command) else strip_launcher(command)
+        if "--no-python" in command or "--no_python" in command:
+            return None
+        command = strip_launcher(command)
     if not command:
-        return ""
+        return None
     if not is_python(command[0]):
-        script = wrappers.called_script(command)
-        return script if script != command[0] and script.endswith(".sh") and not shutil.which(script) else ""
+        return _shell_script_of(command)
     index = program_index(command)
-    return "" if index is None or command[index].startswith("-") else command[index]
+    if index is None or command[index].startswith("-"):
+        return None
+    return command[index]
+
+
+def _shell_script_of(command: Sequence[str]) -> str | None:
+    """Returns the `.sh` file that is passed to a shell, unless that finds it on the PATH."""
+    script = wrappers.called_script(command)
+    if script is None or script == command[0]:
+        return None
+    return script if script.endswith(".sh") and not shutil.which(script) else None
 
 
 def _missing_script(command: Sequence[str], is_certain: bool) -> Iterator[Problem]:
@@ -141,7 +167,10 @@ def _is_this_python(command: Sequence[str]) -> bool:
 
 
 def _syntax_error(command: Sequence[str], is_certain: bool) -> Iterator[Problem]:
-    script = Path(script_of(command))
+    path = script_of(command)
+    if path is None:
+        return
+    script = Path(path)
     try:
         if script.suffix == ".py" and script.is_file() and script.stat().st_size <= MAX_SOURCE_BYTES:
             with warnings.catch_warnings(action="ignore"):  # those belong in the program's own log

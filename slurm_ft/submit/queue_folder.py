@@ -61,9 +61,10 @@ def await_run_folder(queued: RunPaths, job_id: str, submitted_at: float, gone: C
     while True:
         has_ended = gone()
         record = job_record.find(job_id, os.environ)
-        is_ours = record and record.t > submitted_at - job_record.CLOCK_TOLERANCE and record.submit_dir == os.getcwd()
-        if record and record.start and record.stages and is_ours:
-            return RunPaths(record.stages[0].root)
+        if record and record.start and record.stages:
+            is_recent = record.t > submitted_at - job_record.CLOCK_TOLERANCE
+            if is_recent and record.submit_dir == os.getcwd():  # otherwise it is of another job with this ID
+                return RunPaths(record.stages[0].root)
         if queued.root.is_symlink():
             return RunPaths(queued.root.resolve())
         holder = liveness.holder(queued)

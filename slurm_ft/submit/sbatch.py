@@ -6,6 +6,8 @@ import re
 import subprocess
 from collections.abc import Mapping, Sequence
 
+import click
+
 from slurm_ft.errors import LaunchError, SlurmFTError, TryAgain, UsageError
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, read_submission, submission_candidates
 
@@ -18,10 +20,10 @@ def run_sbatch(
     return subprocess.run(argv, input=script, env=environ, capture_output=True, text=True, errors="replace")
 
 
-def rejection_reason(result: subprocess.CompletedProcess[str]) -> str:
-    """Returns sbatch's error as one line, or '' if it accepted the job."""
+def rejection_reason(result: subprocess.CompletedProcess[str]) -> str | None:
+    """Returns sbatch's error as one line, or None if it accepted the job."""
     if not result.returncode:
-        return ""
+        return None
     return strip_error_prefixes(result.stderr) or f"sbatch exited with code {result.returncode}"
 
 
@@ -37,7 +39,8 @@ def submitted_job(output: str, name: str) -> SubmittedJob:
     hide the job ID. The fallback is then the user's newest job called `name`.
     """
     candidates = submission_candidates(output)
-    if len(candidates) > 1 and (job := _identify(candidates, name)):
+    job = _identify(candidates, name) if len(candidates) > 1 else None
+    if job is not None:
         return job
     try:
         return read_submission(output)
@@ -64,8 +67,8 @@ def is_unreachable(reason: str) -> bool:
     return "contact slurm controller" in reason or "timed out" in reason
 
 
-def rejection_error(reason: str, preflight_error: str, hint: str) -> SlurmFTError:
-    """Returns the exception for a rejected job. `preflight_error` is the error of `sbatch --test-only`, or ''."""
+def rejection_error(reason: str, preflight_error: str | None, hint: str) -> SlurmFTError:
+    """Returns the exception for a rejected job. `preflight_error` is the error of `sbatch --test-only`, if any."""
     if is_unreachable(reason):
         return TryAgain(f"Slurm is unreachable: {reason}", "try again in a few minutes")
     if preflight_error:
@@ -73,9 +76,12 @@ def rejection_error(reason: str, preflight_error: str, hint: str) -> SlurmFTErro
     return LaunchError(f"Slurm refused the job: {reason}", "`slurm-ft submit --dry-run` shows the sbatch command")
 
 
-def nodes_unavailable_warning(preflight_error: str) -> str:
-    """Returns the warning for a job that was queued but cannot start on the nodes that are up."""
-    return (
-        f"the job cannot start on the nodes that are up ({preflight_error}); it waits in the queue, and "
-        "`sinfo -R` shows which nodes are unavailable"
+def warn_if_waiting(preflight_error: str | None, chain: int) -> None:
+    """Warns if a job was queued although `sbatch --test-only` has failed. Of a chain, only the first job warns."""
+    if preflight_error is None or chain > 1:
+        return
+    click.echo(
+        f"warning: the job cannot start on the nodes that are up ({preflight_error}); it waits in the queue, and "
+        "`sinfo -R` shows which nodes are unavailable",
+        err=True,
     )

@@ -16,8 +16,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import click
-
 from slurm_ft import env
 from slurm_ft.core.spec import HostSpec
 from slurm_ft.slurm import job_signals
@@ -25,11 +23,11 @@ from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.sbatch import (
-    nodes_unavailable_warning,
     rejection_error,
     rejection_reason,
     run_sbatch,
     submitted_job,
+    warn_if_waiting,
 )
 from slurm_ft.submit.scripts import run_line
 from slurm_ft.submit.scripts.script import Script, options_with
@@ -121,14 +119,11 @@ def submit_script(request: ScriptSubmission) -> SubmittedJob:
     with _submittable_path(request.script) as path:
         preflight_error = rejection_reason(run_sbatch(request.argv("--test-only", path=path), environ=environ))
         result = run_sbatch(request.argv(path=path), environ=environ)
-    if result.returncode:
-        raise rejection_error(
-            rejection_reason(result),
-            preflight_error,
-            f"see the #SBATCH lines of {request.script.path}; `sinfo` lists the available nodes",
-        )
-    if preflight_error and request.chain < 2:
-        click.echo(f"warning: {nodes_unavailable_warning(preflight_error)}", err=True)
+    reason = rejection_reason(result)
+    if reason is not None:
+        hint = f"see the #SBATCH lines of {request.script.path}; `sinfo` lists the available nodes"
+        raise rejection_error(reason, preflight_error, hint)
+    warn_if_waiting(preflight_error, request.chain)
     return submitted_job(result.stdout, options_with(request.script, request.options).get("job-name", ""))
 
 

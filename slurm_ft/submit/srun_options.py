@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.sbatch_syntax import names
@@ -53,57 +54,110 @@ def _count(options: Mapping[str, str], name: str) -> int:
     return int(match[1]) if match else 0
 
 
+class _Job(NamedTuple):
+    """The job's numbers, which are srun's defaults. 0 stands for one that is not set."""
+
+    nodes: int
+    tasks: int
+    tasks_per_node: int
+    gpus_per_node: int
+    tasks_per_gpu: int
+    gpus_per_task: int
+
+    @staticmethod
+    def from_environ(environ: Mapping[str, str]) -> _Job:
+        def number(variable: str) -> int:
+            value = environ.get(f"SLURM_{variable}", "")
+            return int(value) if value.isdecimal() else 0
+
+        return _Job(
+            nodes=number("JOB_NUM_NODES"),
+            tasks=number("NTASKS"),
+            tasks_per_node=number("NTASKS_PER_NODE"),
+            gpus_per_node=number("GPUS_ON_NODE"),
+            tasks_per_gpu=number("NTASKS_PER_GPU"),
+            gpus_per_task=number("GPUS_PER_TASK"),
+        )
+
+
 def layout(options: Mapping[str, str], environ: Mapping[str, str], usable: int | None) -> tuple[int, int]:
     """Returns the nodes and the tasks per node that srun would use.
 
     `usable` is the number of the job's nodes that are not spares, or None outside a job. Raises UsageError if nodes
     would get different numbers of tasks.
     """
-    variables = {
-        "nodes": "JOB_NUM_NODES",
-        "ntasks": "NTASKS",
-        "ntasks-per-node": "NTASKS_PER_NODE",
-        "gpus": "GPUS_ON_NODE",
-        "ntasks-per-gpu": "NTASKS_PER_GPU",
-        "gpus-per-task": "GPUS_PER_TASK",
-    }
-    values = {name: environ.get(f"SLURM_{variable}", "") for name, variable in variables.items()}
-    job = {name: int(value) if value.isdecimal() else 0 for name, value in values.items()}
-    asked, tasks, per_node = (_count(options, name) for name in ("nodes", "ntasks", "ntasks-per-node"))
-    if per_node and tasks and not asked:
-        asked = -(-tasks // per_node)
-    nodes = min(filter(None, (asked, usable, tasks))) if asked or usable else 1
-    if not tasks or (tasks == job["ntasks"] and asked in (0, job["nodes"])):
-        if per_node := per_node or job["ntasks-per-node"]:
+    job = _Job.from_environ(environ)
+    asked_nodes = _count(options, "nodes")
+    tasks = _count(options, "ntasks")
+    per_node = _count(options, "ntasks-per-node")
+    if per_node and tasks and not asked_nodes:
+        asked_nodes = -(-tasks // per_node)  # rounded up
+    nodes = 1
+    if asked_nodes or usable:
+        nodes = min(limit for limit in (asked_nodes, usable, tasks) if limit)
+
+    repeats_job = tasks == job.tasks and asked_nodes in (0, job.nodes)
+    if not tasks or repeats_job:
+        per_node = per_node or job.tasks_per_node
+        if per_node:
             return nodes, per_node
-        tasks = job["ntasks"]
+        tasks = job.tasks
     if not tasks:
-        per_gpu, per_task = (_count(options, name) or job[name] for name in ("ntasks-per-gpu", "gpus-per-task"))
-        return nodes, max(1, job["gpus"] * per_gpu or (job["gpus"] // per_task if per_task else 1))
-    # The script may have computed the total from a node count that includes the spares.
-    spans = [asked] if asked else [nodes, job["nodes"]] if nodes == usable else [nodes]
-    fitting = [max(1, tasks // span) for span in spans if span and (tasks % span == 0 or tasks < span)]
+        return nodes, _tasks_for_gpus(options, job)
+
+    spans = [asked_nodes or nodes]
+    if not asked_nodes and nodes == usable and job.nodes:
+        spans.append(job.nodes)  # the script may have computed the total from a node count that includes the spares
+    return min(nodes, tasks), _divide(tasks, spans, preferred=job.gpus_per_node)
+
+
+def _tasks_for_gpus(options: Mapping[str, str], job: _Job) -> int:
+    """Returns the tasks per node if only the GPU options tell, and at least 1."""
+    per_gpu = _count(options, "ntasks-per-gpu") or job.tasks_per_gpu
+    gpus_per_task = _count(options, "gpus-per-task") or job.gpus_per_task
+    if per_gpu:
+        return max(1, job.gpus_per_node * per_gpu)
+    if gpus_per_task:
+        return max(1, job.gpus_per_node // gpus_per_task)
+    return 1
+
+
+def _divide(tasks: int, spans: Sequence[int], preferred: int) -> int:
+    """Returns the tasks per node for one of the node counts in `spans`. Raises UsageError if none divides them."""
+    fitting = [max(1, tasks // span) for span in spans if tasks % span == 0 or tasks < span]
     if not fitting:
-        raise UsageError(
-            f"srun's {tasks} tasks do not divide evenly among {asked or nodes} nodes", "use --ntasks-per-node instead"
-        )
-    return min(nodes, tasks), job["gpus"] if job["gpus"] in fitting else fitting[0]
+        message = f"srun's {tasks} tasks do not divide evenly among {spans[0]} nodes"
+        raise UsageError(message, "use --ntasks-per-node instead")
+    return preferred if preferred in fitting else fitting[0]
 
 
 def cpu_lists(binding: str) -> str:
-    """Converts `mask_cpu:0xc,0x3` or `map_cpu:2,0` to one CPU list per local rank. Returns '' for other bindings."""
+    """Converts `mask_cpu:0xc,0x3` or `map_cpu:2,0` to `HostSpec.rank_cpus`, which has one CPU list per local rank.
+
+    Other bindings give no list.
+    """
     match = re.search(r"(mask|map)_cpu[:=](.*)", binding)
+    items = match[2].split(",") if match else []
+    is_mask = match is not None and match[1] == "mask"
     lists = []
-    for item in match[2].split(",") if match else ():
-        if match is None or item in ("v", "verbose", "q", "quiet"):
+    for item in items:
+        if item in ("v", "verbose", "q", "quiet"):
             continue
         value, _, repeat = item.partition("*")
         try:
-            number = int(value, 16 if match[1] == "mask" or value.startswith("0x") else 10)
-            cpus = [cpu for cpu in range(number.bit_length()) if number >> cpu & 1] if match[1] == "mask" else [number]
+            cpus = _cpus_in_mask(value) if is_mask else [_cpu_number(value)]
             lists += [",".join(map(str, cpus))] * int(repeat or 1)
         except ValueError:
             cpus = []
         if not cpus:
             raise UsageError(f"srun's --cpu-bind contains `{item}`", "write it as in mask_cpu:0xf0,0x0f or map_cpu:4,0")
     return " ".join(lists)
+
+
+def _cpus_in_mask(text: str) -> list[int]:
+    mask = int(text, 16)
+    return [cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1]
+
+
+def _cpu_number(text: str) -> int:
+    return int(text, 16 if text.startswith("0x") else 10)

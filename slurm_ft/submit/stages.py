@@ -55,9 +55,10 @@ def choose(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) 
     """
     new = _describe(os.path.abspath(asked), run_dir, spec, environ)
     stages = job_record.read_own(environ)
-    if known := next((stage for stage in stages if new.asked in (stage.asked, stage.root)), None):
-        known.incarnation = new.incarnation
-        return StageChoice(stages, known)
+    for known in stages:
+        if new.asked in (known.asked, known.root):
+            known.incarnation = new.incarnation
+            return StageChoice(stages, known)
 
     reached = (index + 1 for index, stage in enumerate(stages) if stage.incarnation == new.incarnation)
     position = max(reached, default=0)
@@ -72,27 +73,42 @@ def choose(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) 
     unfinished = [stage for stage in same if not _has_finished(stage)]
     if len(same) > 1 and unfinished:
         raise ambiguity(unfinished[-1].folder)
-    earlier = (same or candidates)[0]
+    if same:
+        return _follow_changed_folder(stages, same[0], new, is_same_command=True)
+    return _follow_changed_folder(stages, candidates[0], new, is_same_command=False)
+
+
+def _follow_changed_folder(
+    stages: list[ScriptStage], earlier: ScriptStage, new: ScriptStage, is_same_command: bool
+) -> StageChoice:
+    """Puts `new` in the place of the stage whose folder it has changed, by the rules at the top of this module."""
     index = stages.index(earlier)
     changed = f"this job's run folder has changed from {earlier.root} to {new.asked}"
-    is_used = os.path.exists(RunPaths(new.asked).events)
-    if same and os.path.exists(RunPaths(earlier.root).spec) and not is_used:
+    has_own_run = os.path.exists(RunPaths(new.asked).events)
+    if has_own_run:
+        stages[index] = new
+        return StageChoice(stages, new, changed)
+    if is_same_command and os.path.exists(RunPaths(earlier.root).spec):
         stages[index] = replace(new, root=earlier.root)
         return StageChoice(stages, stages[index], f"{changed}; the run continues in the earlier one ({STABLE_FOLDER})")
-    if not _has_finished(earlier) and _has_saved(earlier) and not is_used:
+    has_finished = _has_finished(earlier)
+    if not has_finished and _has_saved(earlier):
         raise RunFolderError(
             f"{changed}, so the progress that it has saved would be lost",
             f"to continue, submit it again with --run-dir {earlier.root}",
         )
     stages[index] = new
-    if _has_finished(earlier) or is_used:
+    if has_finished:
         return StageChoice(stages, new, changed)
     warning = f"{changed}, so the run starts over, and will not requeue itself again ({STABLE_FOLDER})"
     return StageChoice(stages, new, warning, may_requeue=False)
 
 
 def ambiguity(unfinished: str) -> RunFolderError:
-    """Their order does not tell such runs apart, because a script may skip those that it has finished."""
+    """Returns the error for a command that fits several runs, of which the one in `unfinished` has work left.
+
+    Their order does not tell such runs apart, because a script may skip those that it has finished.
+    """
     return RunFolderError(
         "this command fits several runs of the script, so it could resume the wrong one",
         f"{OWN_FOLDERS}, and submit it again; the unfinished one continues with --run-dir {unfinished}",

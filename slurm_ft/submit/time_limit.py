@@ -18,6 +18,7 @@ import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.core.spec import Policy
@@ -34,7 +35,17 @@ WARNING_SECONDS = 120
 """The minimum warning time before the time limit. It exceeds Slurm's usual KillWait and leaves time to save."""
 SLACK_SECONDS = 30
 """Extra warning time, because Slurm checks time limits only every 30 s and the head needs time to exit."""
-NO_ALARM: tuple[WarnIn, int, float] = (lambda: None, 0, 0.0)
+
+
+class Alarm(NamedTuple):
+    """The head's timer for the time limit, as its arguments `warn_in`, `warning_signal` and `slack`."""
+
+    warn_in: WarnIn
+    warning_signal: int
+    slack: float
+
+
+NO_ALARM = Alarm(lambda: None, 0, 0.0)
 
 
 def warning_seconds(policy: Policy) -> int:
@@ -42,14 +53,14 @@ def warning_seconds(policy: Policy) -> int:
     return max(WARNING_SECONDS, math.ceil(policy.save_within + policy.stop_grace + SLACK_SECONDS))
 
 
-def short_limit_warning(time_limit: str | None, warning: int) -> str:
-    """Returns a message if the time limit is at most `warning` seconds, leaving no time to train; else ''.
+def short_limit_warning(time_limit: str | None, warning: int) -> str | None:
+    """Returns a message if the time limit is at most `warning` seconds, leaving no time to train.
 
     Raises UsageError if sbatch would reject `time_limit`.
     """
     seconds = parse_time(time_limit) if time_limit else None
     if seconds is None or seconds > warning:
-        return ""
+        return None
     return (
         f"the time limit is {seconds} s and the run is warned {warning} s before it to save and stop, "
         "which leaves no time to train"
@@ -63,16 +74,17 @@ def is_fatal(job_signal: JobSignal, environ: Mapping[str, str]) -> bool:
     return "SLURM_STEP_ID" in environ or warning_would_kill(environ, number=job_signal.number)
 
 
-def signal_warning(environ: Mapping[str, str] = os.environ) -> str:
-    """Returns advice if the job's --signal would not reach slurm-ft; else ''."""
+def signal_warning(environ: Mapping[str, str] = os.environ) -> str | None:
+    """Returns advice if the job's --signal would not reach slurm-ft."""
     job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
     if job_signal is None or not job_signal.number:
-        return ""
+        return None
     name = signal.Signals(job_signal.number).name
     if not job_signal.batch:
+        if job_signal.number not in STOP_SIGNALS:
+            return None
         argument = environ[env.SIGNAL].rpartition(":")[2]
-        message = f"{name} would kill the ranks before the time limit: write --signal=B:{argument}"
-        return message if job_signal.number in STOP_SIGNALS else ""
+        return f"{name} would kill the ranks before the time limit: write --signal=B:{argument}"
     if "SLURM_STEP_ID" in environ:
         return (
             f"the time limit warning ({name}) goes to the batch script, not to this job step: write "
@@ -83,15 +95,22 @@ def signal_warning(environ: Mapping[str, str] = os.environ) -> str:
         remedy += f", or, if it has more to do, begin it with `trap '' {name.removeprefix('SIG')}`"
     if warning_would_kill(environ, number=job_signal.number):
         return f"the time limit warning ({name}) would kill the batch script, so the run has to stop earlier: {remedy}"
-    # A shell makes commands started with `&` ignore SIGINT.
-    in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-    is_ignored = signal.getsignal(job_signal.number) is signal.SIG_IGN  # inherited from `trap ''`
-    if "SLURM_JOB_ID" in environ and _is_batch_shell(os.getppid()) and not in_background and not is_ignored:
+    if _shell_defers_signal(job_signal.number, environ):
         return (
             f"the batch script does not handle the time limit warning ({name}) until slurm-ft exits: "
             f"{remedy}; this run uses its own timer instead"
         )
-    return ""
+    return None
+
+
+def _shell_defers_signal(number: int, environ: Mapping[str, str]) -> bool:
+    """Returns whether the batch shell waits for this process, and so runs its trap for the signal only afterward."""
+    if "SLURM_JOB_ID" not in environ or not _is_batch_shell(os.getppid()):
+        return False
+    # A shell makes commands started with `&` ignore SIGINT.
+    in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
+    is_ignored = signal.getsignal(number) is signal.SIG_IGN  # inherited from `trap ''`
+    return not in_background and not is_ignored
 
 
 def _is_batch_shell(pid: int, proc: Path = procfs.ROOT) -> bool:
@@ -110,21 +129,29 @@ def warning_would_kill(
     """Returns whether an ancestor is the batch script and neither traps nor ignores signal `number`."""
     if "SLURM_JOB_ID" not in environ or "SLURM_STEP_ID" in environ:
         return False
-    pid = os.getppid() if parent is None else parent
-    with contextlib.suppress(OSError):  # the search ends above the first process
-        while not _is_batch_shell(pid, proc):  # a wrapper, such as `uv run` or another script
-            outer = procfs.stat(pid, proc).parent
-            if procfs.name(outer, proc) == "slurmstepd":  # the script has started the wrapper with `exec`
-                break
-            pid = outer
-        while _is_batch_shell(outer := procfs.stat(pid, proc).parent, proc):  # a subshell lacks the script's traps
-            pid = outer
+    try:
+        pid = _batch_process(os.getppid() if parent is None else parent, proc)
         return not procfs.catches_signal(pid, number, proc) and not procfs.ignores_signal(pid, number, proc)
-    return False
+    except OSError:
+        return False
 
 
-def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:
-    """Returns the arguments `warn_in`, `warning_signal` and `slack` of the head.
+def _batch_process(pid: int, proc: Path) -> int:
+    """Returns the process that gets the batch script's signals: `pid` or an ancestor. Raises OSError if none does."""
+    while not _is_batch_shell(pid, proc):  # a wrapper, such as `uv run` or another script
+        outer = procfs.stat(pid, proc).parent
+        if procfs.name(outer, proc) == "slurmstepd":  # the script has started the wrapper with `exec`
+            break
+        pid = outer
+    while True:  # a subshell lacks the script's traps
+        outer = procfs.stat(pid, proc).parent
+        if not _is_batch_shell(outer, proc):
+            return pid
+        pid = outer
+
+
+def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> Alarm:
+    """Returns the timer with which the head warns the run before the job's time limit.
 
     The signal is 0 if Slurm sends it to the job steps instead. A job without --signal gets no warning, because a
     program that cannot save may still finish just before the limit.
@@ -135,10 +162,11 @@ def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = o
     fatal = is_fatal(job_signal, environ)
     lead = lead_seconds(policy, job_signal, fatal)
     slack = 0.0 if fatal else lead - warning_seconds(policy)
-    return partial(seconds_until_warning, job_id, lead), job_signal.number if job_signal.batch else 0, slack
+    warning_signal = job_signal.number if job_signal.batch else 0
+    return Alarm(partial(seconds_until_warning, job_id, lead), warning_signal, slack)
 
 
-def failover_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:
+def failover_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> Alarm:
     """Like `time_limit_alarm`, for a replacement head. A signal to the batch script neither reaches nor harms it."""
     job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
     if job_signal is None or job_signal.batch:
@@ -165,7 +193,9 @@ def outlast_signal(policy: Policy, job_id: str, environ: Mapping[str, str] = os.
 def lead_seconds(policy: Policy, job_signal: JobSignal, fatal: bool) -> float:
     """Returns how many seconds before the time limit to warn the run. It must stop before a `fatal` signal."""
     needed = float(warning_seconds(policy))
-    return job_signal.seconds + EARLY_SECONDS + needed if fatal else max(needed, float(job_signal.seconds))
+    if fatal:
+        return job_signal.seconds + EARLY_SECONDS + needed
+    return max(needed, float(job_signal.seconds))
 
 
 def seconds_until_warning(job_id: str, lead: float) -> float | None:

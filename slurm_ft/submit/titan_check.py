@@ -57,46 +57,61 @@ def check_titan(
     """
     if replica.command[:1] != ("titan",):
         return
-    try:
-        needs_check = titan.needs_check(replica.command[1:])
-    except UnavailableHere as failure:
-        if isinstance(failure, MissingData) and not replica.image and not _may_provide_data(shell):
-            raise UsageError(failure.message, MISSING_DATA_HINT) from None
-        needs_check = False
-        if not replica.image:
-            _warn_unchecked(failure.message)
+    needs_check = _check_options(replica, shell)
     if replica.image:
         return
     if conflict := titan_conflict():  # the job may load another torch; see check_titan_versions
         print(f"warning: {'; '.join(conflict)}", file=sys.stderr)
     if newer := newer_titan():
         print(f"warning: {untested_warning('torchtitan', find_version('torchtitan'))}", file=sys.stderr)
-    if conflict or not (needs_check or newer):
+    if conflict:
         return
-    rank = {
-        "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",
-        env.REPLICA_GROUP_ID: "0", env.NUM_REPLICA_GROUPS: str(replicas), env.REPLICA: "0", env.ATTEMPT: "1",
-    }  # fmt: skip
+    if not needs_check and not newer:
+        return
     try:
-        result = subprocess.run(
-            expand_titan(("titan", "--check", *replica.command[1:]), sys.executable),
-            env={**os.environ, **rank, **replica.environment},
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=TIMEOUT,
-        )  # fmt: skip
+        result = _run_check(replica, replicas)
     except subprocess.TimeoutExpired:
         print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
         return
     for warning in re.findall(r"^slurm-ft: (warning: .*)", result.stderr, re.MULTILINE):
-        if not newer or newer not in warning:
+        is_shown_above = newer and newer in warning
+        if not is_shown_above:
             print(warning, file=sys.stderr)
     _, has_error, error = f"\n{result.stderr}".rpartition("\nerror: ")
     message, _, hint = error.strip().partition("\nhint: ")
     if result.returncode == EXIT_USAGE:
         raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
-    if newer and message.startswith(newer) and _uses_these_packages(replica, sbatch_options or {}, shell):
+    fails_for_version = newer and message.startswith(newer)
+    if fails_for_version and _uses_these_packages(replica, sbatch_options or {}, shell):
         raise UsageError(message, hint)
     if result.returncode:
         _warn_unchecked(message.rpartition("\n")[2] or f"exit code {result.returncode}", hint)
+
+
+def _check_options(replica: ReplicaSpec, shell: str) -> bool:
+    """Checks what needs no config. Returns whether `titan --check` has more to judge. Raises UsageError."""
+    try:
+        return titan.needs_check(replica.command[1:])
+    except UnavailableHere as failure:
+        if replica.image:
+            return False
+        if isinstance(failure, MissingData) and not _may_provide_data(shell):
+            raise UsageError(failure.message, MISSING_DATA_HINT) from None
+        _warn_unchecked(failure.message)
+        return False
+
+
+def _run_check(replica: ReplicaSpec, replicas: int) -> subprocess.CompletedProcess[str]:
+    """Runs `titan --check` as the first rank of the first replica. Raises TimeoutExpired."""
+    rank = {
+        "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",
+        env.REPLICA_GROUP_ID: "0", env.NUM_REPLICA_GROUPS: str(replicas), env.REPLICA: "0", env.ATTEMPT: "1",
+    }  # fmt: skip
+    return subprocess.run(
+        expand_titan(("titan", "--check", *replica.command[1:]), sys.executable),
+        env={**os.environ, **rank, **replica.environment},
+        stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=TIMEOUT,
+    )  # fmt: skip
 
 
 def _may_provide_data(shell: str) -> bool:

@@ -32,13 +32,13 @@ def handles_time_limit(script: Script) -> bool:
     return "requeue" not in script.options and _time_limit_trap(script) is not None
 
 
-def requeue_warning(script: Script) -> str:
-    """Returns a warning if a requeue would interrupt the script's work; else ''."""
+def requeue_warning(script: Script) -> str | None:
+    """Returns a warning if a requeue would interrupt the script's work."""
     if "--no-requeue" in script.text:
-        return ""
+        return None
     command = _time_limit_trap(script) or _final_copy(script)
     if command is None:
-        return ""
+        return None
     return (
         f"{script.path}, line {command.line}: a requeue would kill the script before this `{command.argv[0]}` has "
         "finished; write checkpoints to a shared file system, or pass --no-requeue to `slurm-ft run`"
@@ -48,7 +48,9 @@ def requeue_warning(script: Script) -> str:
 def _time_limit_trap(script: Script) -> Command | None:
     """Returns the script's trap for its --signal, if that does more than forward it and log."""
     job_signal = parse_signal(script.options.get("signal", ""))
-    if job_signal is None or not job_signal.batch or not run_line.shell_outlives_run(script.text):
+    if job_signal is None or not job_signal.batch:
+        return None
+    if not run_line.shell_outlives_run(script.text):
         return None
     name = signal.Signals(job_signal.number).name
     spellings = {name, name.removeprefix("SIG"), str(int(job_signal.number))}
@@ -71,7 +73,8 @@ def _final_copy(script: Script) -> Command | None:
             continue
         if _program(command) == "exit" and command.after_operator:
             return None
-        if _program(command) in COPYING and not command.conditional and not command.after_operator:
+        always_runs = not command.conditional and not command.after_operator
+        if always_runs and _program(command) in COPYING:
             return command
     return None
 

@@ -64,9 +64,12 @@ class CandidateCommand:
 
 
 def _program_name(argv: Sequence[str]) -> str:
-    scripts = [arg for arg in argv if arg.endswith((".py", ".sh"))]
+    """Returns the name of the command's first script, or else of its last module, or else of its executable."""
+    for arg in argv:
+        if arg.endswith((".py", ".sh")):
+            return PurePath(arg).name
     modules = re.findall(r" -m (\S+)", " ".join(argv))
-    return PurePath([*scripts, *reversed(modules), argv[0]][0]).name
+    return PurePath(modules[-1] if modules else argv[0]).name
 
 
 def _is_utility(argv: Sequence[str]) -> bool:
@@ -79,40 +82,51 @@ def main_program(argv: Sequence[str]) -> Sequence[str]:
     """Returns the script that a shell or a prefix most likely trains with, or else `argv`."""
     if script := wrappers.called_script(argv):
         return [script]
-    found = [
-        item.argv
-        for item in wrappers.programs(argv, {})
-        if (is_python(item.argv[0]) or detect_launcher(item.argv)) and not _is_utility(item.argv)
-    ]
-    return min(
-        (args for args in found if "$" not in _program_name(args)),
-        key=lambda args: (bool(AUXILIARY_NAME.search(_program_name(args))), not detect_launcher(args)),
-        default=argv,
-    )
+    found = [program.argv for program in wrappers.programs(argv, {}) if _may_be_main(program.argv)]
+    return max(found, key=_likelihood_of_training, default=argv)
+
+
+def _may_be_main(argv: Sequence[str]) -> bool:
+    if not is_python(argv[0]) and not detect_launcher(argv):
+        return False
+    return not _is_utility(argv) and "$" not in _program_name(argv)
+
+
+def _likelihood_of_training(argv: Sequence[str]) -> tuple[bool, bool]:
+    is_auxiliary = AUXILIARY_NAME.search(_program_name(argv)) is not None
+    return not is_auxiliary, bool(detect_launcher(argv))
 
 
 def candidates(text: str) -> list[CandidateCommand]:
     """Returns the commands that may start training without slurm-ft. Scripts that the batch shell calls are skipped."""
-    result = []
-    for command in shell.commands(text):
-        starter = detect_launcher(command.argv)
-        if run_line.is_run(command) or (not starter and wrappers.called_script(command.argv)):
-            continue
-        found = [item.argv for item in wrappers.programs(command.argv, command.variables) if not _is_utility(item.argv)]
-        if not starter and any(re.search(r"\bsrun\b", arg) for arg in command.argv):
-            continue  # the prefix belongs inside, directly before srun
-        if launchers := [argv for argv in found if detect_launcher(argv)]:
-            result.append(CandidateCommand(command, TrainingEvidence.LAUNCHER, tuple(launchers)))
-        elif found and starter == "srun":
-            result.append(CandidateCommand(command, TrainingEvidence.SRUN, tuple(found)))
-        elif scripts := [argv for argv in found if is_python(argv[0])]:
-            result.append(CandidateCommand(command, TrainingEvidence.PYTHON, tuple(scripts)))
-    return result
+    found = map(_as_candidate, shell.commands(text))
+    return [candidate for candidate in found if candidate is not None]
+
+
+def _as_candidate(command: Command) -> CandidateCommand | None:
+    if run_line.is_run(command):
+        return None
+    starter = detect_launcher(command.argv)
+    if not starter:
+        hides_srun = any(re.search(r"\bsrun\b", arg) for arg in command.argv)  # the prefix belongs directly before srun
+        if hides_srun or wrappers.called_script(command.argv):
+            return None
+    found = [item.argv for item in wrappers.programs(command.argv, command.variables) if not _is_utility(item.argv)]
+    if launchers := [argv for argv in found if detect_launcher(argv)]:
+        return CandidateCommand(command, TrainingEvidence.LAUNCHER, tuple(launchers))
+    if found and starter == "srun":
+        return CandidateCommand(command, TrainingEvidence.SRUN, tuple(found))
+    if scripts := [argv for argv in found if is_python(argv[0])]:
+        return CandidateCommand(command, TrainingEvidence.PYTHON, tuple(scripts))
+    return None
 
 
 def choose(found: Sequence[CandidateCommand]) -> list[CandidateCommand]:
     """Returns the candidates that train, or [] if that is unclear."""
-    found = [item for item in found if not item.auxiliary] or [i for i in found if i.evidence > TrainingEvidence.PYTHON]
+    if all(item.auxiliary for item in found):
+        found = [item for item in found if item.evidence > TrainingEvidence.PYTHON]
+    else:
+        found = [item for item in found if not item.auxiliary]
     best = max((item.evidence for item in found), default=None)
     strongest = [item for item in found if item.evidence is best]
     named = [item for item in found if item.has_training_name]
@@ -137,8 +151,9 @@ def hint(chosen: Sequence[CandidateCommand], text: str, options: Mapping[str, st
     edits = []
     for item in chosen[:MAX_EDITS]:
         command = item.command
-        # With exec, slurm-ft receives the job's signals itself.
-        prefix = ("exec " if may_exec and command.last and not command.prefixes else "") + _prefix(item, options)
+        prefix = _prefix(item, options)
+        if may_exec and command.last and not command.prefixes:
+            prefix = f"exec {prefix}"  # so that slurm-ft receives the job's signals itself
         edits.append(
             f"add the prefix in line {command.line}{_idle_nodes(item, options)}:\n"
             f"{command.before}{prefix} {command.source}"
@@ -148,9 +163,10 @@ def hint(chosen: Sequence[CandidateCommand], text: str, options: Mapping[str, st
     return "\n".join(edits)
 
 
-def _obstacle(item: CandidateCommand, count: int) -> str:
-    """Returns advice if a prefix is not enough, or ''."""
-    if item.command.background and (item.command.in_loop or count > 1):
+def _obstacle(item: CandidateCommand, count: int) -> str | None:
+    """Returns advice if a prefix is not enough. `count` is the number of commands that train."""
+    is_one_of_several = item.command.in_loop or count > 1
+    if item.command.background and is_one_of_several:
         return (
             "a job has one run at a time: start the nodes of one training with a single srun, or separate trainings "
             "with #SBATCH --array; then submit again"
@@ -168,7 +184,7 @@ def _obstacle(item: CandidateCommand, count: int) -> str:
                 f"slurm-ft cannot run {name}: start the program with `srun --ntasks-per-node=GPUS python ...` instead, "
                 f"move the options of {name} that you need, and submit again"
             )
-    return ""
+    return None
 
 
 def _uses_one_node(item: CandidateCommand) -> bool:
@@ -187,4 +203,9 @@ def _prefix(item: CandidateCommand, options: Mapping[str, str]) -> str:
         return "slurm-ft run --"
     one_node_job = options.get("nodes", options.get("ntasks", "1")) == "1"
     launcher = wrappers.find_launcher(item.command.argv, item.command.variables)
-    return f"slurm-ft run {'' if one_node_job else '--replicas 1 '}{'' if launcher else '--ranks-per-node 1 '}--"
+    words = ["slurm-ft run"]
+    if not one_node_job:
+        words.append("--replicas 1")
+    if not launcher:
+        words.append("--ranks-per-node 1")
+    return " ".join([*words, "--"])

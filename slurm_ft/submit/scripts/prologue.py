@@ -48,7 +48,8 @@ def of_job(options: Mapping[str, str], has_setup: bool = False) -> ScriptSurroun
     waits_for_others = "dependency" in options
     directory = _existing(Path.cwd() / options.get("chdir", ""))
     has_same_environment = not has_setup and options.get("export", "ALL").upper().startswith("ALL")
-    return ScriptSurroundings(directory, not has_setup and not waits_for_others, has_same_environment)
+    has_same_files = not has_setup and not waits_for_others
+    return ScriptSurroundings(directory, has_same_files, has_same_environment)
 
 
 def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command) -> ScriptSurroundings:
@@ -56,20 +57,38 @@ def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command)
     start = of_job(options)
     if not run.argv[0].endswith("slurm-ft"):  # such as `apptainer exec` or `ssh`, which may start it anywhere
         return ScriptSurroundings(None, has_same_files=False, has_same_environment=False)
+    commands = list(earlier)
     directory = start.directory
-    mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text) + run.before
-    substituted = {found[1] or found[2] for found in SUBSTITUTION.finditer(mentioned)}
-    has_same_files = start.has_same_files and not run.conditional and substituted <= QUERIES
-    changes_variables = re.search(r"\b(PATH|SLURM_FT_\w+)\+?=", mentioned) is not None
-    has_same_environment = start.has_same_environment and not changes_variables and not run.conditional
-    for command in earlier:
-        name = command.argv[0]
-        if name in ("cd", "pushd", "popd"):
+    for command in commands:
+        if command.argv[0] in ("cd", "pushd", "popd"):
             directory = _after_cd(directory, command)
-        activates = name in ("source", ".") and ACTIVATION.search(command.argv[-1]) is not None
-        has_same_files = has_same_files and (name in INERT | ENVIRONMENT_MANAGERS or activates)
-        has_same_environment = has_same_environment and name in INERT
+    mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text) + run.before
+    if run.conditional:
+        return ScriptSurroundings(directory, has_same_files=False, has_same_environment=False, mentioned=mentioned)
+    has_same_files = start.has_same_files and _keeps_files(commands, mentioned)
+    has_same_environment = start.has_same_environment and _keeps_environment(commands, mentioned)
     return ScriptSurroundings(directory, has_same_files, has_same_environment, mentioned)
+
+
+def _keeps_files(commands: Iterable[Command], text: str) -> bool:
+    """Returns whether neither these commands nor the substitutions in their `text` can change the program's files."""
+    substituted = {found[1] or found[2] for found in SUBSTITUTION.finditer(text)}
+    if not substituted <= QUERIES:
+        return False
+    return all(command.argv[0] in INERT or _only_sets_environment(command) for command in commands)
+
+
+def _only_sets_environment(command: Command) -> bool:
+    if command.argv[0] in ("source", "."):
+        return ACTIVATION.search(command.argv[-1]) is not None
+    return command.argv[0] in ENVIRONMENT_MANAGERS
+
+
+def _keeps_environment(commands: Iterable[Command], text: str) -> bool:
+    """Returns whether neither these commands nor the assignments in their `text` can change programs or settings."""
+    if re.search(r"\b(PATH|SLURM_FT_\w+)\+?=", text):
+        return False
+    return all(command.argv[0] in INERT for command in commands)
 
 
 def keeps_packages(options: Mapping[str, str], earlier: Iterable[Command], text: str) -> bool:
@@ -101,13 +120,19 @@ def _expanded(path: str) -> str:
 
 
 def _after_cd(directory: Path | None, command: Command) -> Path | None:
+    """Returns the working directory after a command that changes it. None stands for an unknown one."""
+    is_plain_cd = command.argv[0] == "cd" and len(command.argv) == 2
     may_have_no_effect = command.conditional or command.after_operator or command.in_subshell
-    if command.argv[0] != "cd" or len(command.argv) != 2 or may_have_no_effect:
+    if not is_plain_cd or may_have_no_effect:
         return None
     target = _expanded(command.argv[1])
-    if "$" in target or (directory is None and not os.path.isabs(target)):
+    if "$" in target:
         return None
-    return _existing((directory or Path("/")) / target)
+    if os.path.isabs(target):
+        return _existing(Path(target))
+    if directory is None:
+        return None
+    return _existing(directory / target)
 
 
 def _existing(directory: Path) -> Path | None:

@@ -7,6 +7,7 @@ hetjob` starts the next component of a heterogeneous job.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -24,9 +25,7 @@ ALIASES = {"no-requeue": "requeue", "tasks-per-node": "ntasks-per-node", "cluste
 
 def header_lines(text: str) -> list[str]:
     """Returns the lines before the script's first command."""
-    lines = text.split("\n")
-    end = next((number for number, line in enumerate(lines) if is_command(line)), len(lines))
-    return lines[:end]
+    return list(itertools.takewhile(lambda line: not is_command(line), text.split("\n")))
 
 
 def is_command(line: str) -> bool:
@@ -43,12 +42,14 @@ def split_line(line: str) -> list[str]:
     escaped = False
     for char in line:
         if escaped:
-            arg = arg + char
+            arg += char
             escaped = False
         elif char == "\\":
             escaped = True
+        elif char == quote:
+            quote = ""
         elif quote:
-            arg, quote = (arg, "") if char == quote else (arg + char, quote)
+            arg += char
         elif char in "\"'":
             quote = char
         elif char == "#":
@@ -75,8 +76,11 @@ def parse_options(args: Iterable[str]) -> dict[str, str]:
         if arg.startswith("--"):
             name, equals, value = arg[2:].partition("=")
             name = expand_abbreviation(name)
-            options.pop(ALIASES.get(name, name), None)
-            options[ALIASES.get(name, name)] = value if equals or name not in REQUIRED_VALUE else next(rest, "")
+            if name in REQUIRED_VALUE and not equals:
+                value = next(rest, "")
+            setting = ALIASES.get(name, name)
+            options.pop(setting, None)  # so that the options are in the order of their last mention
+            options[setting] = value
         elif arg.startswith("-"):
             options |= _parse_short_options(arg[1:], rest)
     return options
@@ -98,7 +102,10 @@ def _parse_short_options(letters: str, rest: Iterator[str]) -> dict[str, str]:
         if name in NO_VALUE:
             options[name] = ""
             continue
-        options[name] = letters.removeprefix("=") or ("" if name in OPTIONAL_VALUE else next(rest, ""))
+        value = letters.removeprefix("=")
+        if not value and name not in OPTIONAL_VALUE:
+            value = next(rest, "")
+        options[name] = value
         break
     return options
 
@@ -109,7 +116,8 @@ def options_from_environ(environ: Mapping[str, str]) -> dict[str, str]:
     for name, value in environ.items():
         if name.startswith("SBATCH_"):
             option = VARIABLES.get(name) or name.removeprefix("SBATCH_").lower().replace("_", "-")
-            options |= {ALIASES.get(option, option): value} if option in NAMES else {}
+            if option in NAMES:
+                options[ALIASES.get(option, option)] = value
     return options
 
 
@@ -118,13 +126,22 @@ def gpus_per_node(options: Mapping[str, str]) -> int | None:
     per_node = _count_gpus(options.get("gpus-per-node", "")) or _count_gpus(options.get("gres", ""), "gpu")
     if per_node is not None:
         return per_node
-    nodes = options.get("nodes", "1")
     total = _count_gpus(options.get("gpus", ""))
     if total is not None:
-        return total // max(1, int(nodes)) if nodes.isdigit() and total % max(1, int(nodes)) == 0 else None
+        return _divide_evenly(total, options.get("nodes", "1"))
     per_task = _count_gpus(options.get("gpus-per-task", "")) or _count_gpus(options.get("tres-per-task", ""), "gpu")
     tasks = tasks_per_node(options) or "1"
-    return per_task * int(tasks) if per_task is not None and tasks.isdigit() else None
+    if per_task is None or not tasks.isdigit():
+        return None
+    return per_task * int(tasks)
+
+
+def _divide_evenly(gpus: int, nodes: str) -> int | None:
+    """Returns the GPUs of each node, or None if they differ or `nodes` is not one number."""
+    if not nodes.isdigit():
+        return None
+    per_node, rest = divmod(gpus, max(1, int(nodes)))
+    return None if rest else per_node
 
 
 def tasks_per_node(options: Mapping[str, str]) -> str:
@@ -136,12 +153,14 @@ def tasks_per_node(options: Mapping[str, str]) -> str:
     return options.get("ntasks-per-node", "")
 
 
-def uneven_gpus(options: Mapping[str, str]) -> str:
-    """Returns a message if --gpus does not divide evenly among the nodes; else ''."""
+def uneven_gpus(options: Mapping[str, str]) -> str | None:
+    """Returns a message if --gpus does not divide evenly among the nodes."""
     total = _count_gpus(options.get("gpus", ""))
     nodes = options.get("nodes", "")
-    if total is None or not nodes.isdigit() or not int(nodes) or total % int(nodes) == 0:
-        return ""
+    if total is None or not nodes.isdigit():
+        return None
+    if _divide_evenly(total, nodes) is not None:
+        return None
     return f"--gpus={options['gpus']} on {nodes} nodes gives some nodes more GPUs than others"
 
 

@@ -6,7 +6,6 @@ script gets only a warning.
 
 from __future__ import annotations
 
-import contextlib
 import re
 import subprocess
 from collections.abc import Iterator
@@ -55,68 +54,75 @@ def submission_warnings(script: Script) -> list[str]:
     return list(filter(None, warnings))
 
 
-def _syntax_error(script: Script) -> str:
-    """Bash has the last word, because tree-sitter rejects some valid scripts. It runs the commands before the error."""
+def _syntax_error(script: Script) -> str | None:
+    """Returns bash's message about a syntax error, if there is one. Bash would run the commands before it.
+
+    Bash has the last word, because tree-sitter rejects some valid scripts.
+    """
     is_bash = re.match(r"#!\S*[/ ](env )?(ba)?sh\b", script.text) is not None
-    if is_bash and not shell.is_valid(script.text):
-        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            argv = ["bash", "-n", "-O", "extglob", "--", str(script.path)]
-            result = subprocess.run(argv, capture_output=True, text=True, errors="replace", timeout=10, check=False)
-            return result.stderr.partition("\n")[0] if result.returncode else ""
-    return ""
+    if not is_bash or shell.is_valid(script.text):
+        return None
+    argv = ["bash", "-n", "-O", "extglob", "--", str(script.path)]
+    try:
+        result = subprocess.run(argv, capture_output=True, text=True, errors="replace", timeout=10, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    return result.stderr.partition("\n")[0] if result.returncode else None
 
 
-def _broken_continuation(script: Script) -> str:
-    broken = (command for command in run_line.run_commands(script.text) if re.search(r"\s\\[ \t]+$", command.source))
-    command = next(broken, None)
-    if command is None:
-        return ""
-    return f"{script.path}, line {command.line}: a space after `\\` ends the `slurm-ft run` command early; remove it"
+def _broken_continuation(script: Script) -> str | None:
+    for command in run_line.run_commands(script.text):
+        if re.search(r"\s\\[ \t]+$", command.source):
+            place = f"{script.path}, line {command.line}"
+            return f"{place}: a space after `\\` ends the `slurm-ft run` command early; remove it"
+    return None
 
 
-def _ignored_directives(script: Script) -> str:
+def _ignored_directives(script: Script) -> str | None:
+    """Returns a warning if a line for sbatch or slurm-ft follows the script's first command."""
     lines = script.text.split("\n")
-    command = next((number for number, line in enumerate(lines) if sbatch_lines.is_command(line)), len(lines))
+    first_command = len(sbatch_lines.header_lines(script.text))
     directive = re.compile(rf"{sbatch_lines.PREFIX}\s|{DIRECTIVE.pattern}")
-    late = next((number for number, line in enumerate(lines[command:], command + 1) if directive.match(line)), None)
-    if late is None:
-        return ""
+    late = [index for index in range(first_command, len(lines)) if directive.match(lines[index])]
+    if not late:
+        return None
     return (
-        f"{script.path}, line {late}: sbatch stops reading at the first command, `{lines[command].strip()}` in "
-        f"line {command + 1}; move the lines `{lines[late - 1].split()[0]}` above it"
+        f"{script.path}, line {late[0] + 1}: sbatch stops reading at the first command, "
+        f"`{lines[first_command].strip()}` in line {first_command + 1}; "
+        f"move the lines `{lines[late[0]].split()[0]}` above it"
     )
 
 
-def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
-    """Returns a warning about how the script starts training, or ''. `callers` are the scripts that call it.
+def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str | None:
+    """Returns a warning about how the script starts training, if it needs one. `callers` are the scripts that call it.
 
     Raises UsageError, with the edited line as the hint, if it starts training without `slurm-ft run`.
     """
-    if not script.text:
-        return ""
-    if run_line.mentions_slurm_ft(script.text):
-        return ""
+    if not script.text or run_line.mentions_slurm_ft(script.text):
+        return None
     if not is_shell_script(script.text):
         return (
             f"Slurm runs {script.path} directly, without fault tolerance: move its #SBATCH lines into a shell script "
             f"that ends in `exec slurm-ft run -- python {script.path}`"
         )
-    missing = f"there is no `slurm-ft run` in {script.path}"
     callers |= {script.path.resolve()}
     calls = list(_called_scripts(script, callers))
     if any(call.script and run_line.run_commands(call.script.text) for call in calls):
-        return ""
+        return None
     found = launch_hint.candidates(script.text) if shell.is_valid(script.text) else []
     chosen = launch_hint.choose(found)
     unread = [call for call in calls if call.script is None and call.command.argv[0] not in wrappers.SOURCES]
-    if all(item.evidence is launch_hint.TrainingEvidence.PYTHON for item in chosen):
-        for command, _, inner in reversed(calls):
-            trains = launch_hint.choose(launch_hint.candidates(inner.text)) if inner else []
-            if inner and (any(item.starter for item in trains) or (not chosen and (trains or command.last))):
-                return check_launch(inner, callers)
-        chosen = [] if unread else chosen
+    has_weak_evidence = all(item.evidence is launch_hint.TrainingEvidence.PYTHON for item in chosen)
+    if has_weak_evidence:
+        inner = _called_script_that_trains(calls, has_own_candidate=bool(chosen))
+        if inner is not None:
+            return check_launch(inner, callers)
+        if unread:
+            chosen = []
+    missing = f"there is no `slurm-ft run` in {script.path}"
     unread_spans = {call.command.span for call in unread}
-    if not chosen or any(item.command.span in unread_spans for item in chosen):
+    is_unclear = not chosen or any(item.command.span in unread_spans for item in chosen)
+    if is_unclear:
         where = f"; `{unread[-1].path}` may contain it" if unread else ""
         return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs jobs`)"
     first = chosen[0].command
@@ -126,12 +132,26 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     )
 
 
-def _unsupervised_warning(text: str) -> str:
+def _called_script_that_trains(calls: list[_Call], has_own_candidate: bool) -> Script | None:
+    """Returns the last called script that is more likely to train than the caller's own Python commands."""
+    for call in reversed(calls):
+        if call.script is None:
+            continue
+        trains = launch_hint.choose(launch_hint.candidates(call.script.text))
+        if any(item.starter for item in trains):
+            return call.script
+        may_train = bool(trains) or call.command.last
+        if may_train and not has_own_candidate:
+            return call.script
+    return None
+
+
+def _unsupervised_warning(text: str) -> str | None:
     """Returns a warning if an srun or a launcher that may train remains beside the script's `slurm-ft run`."""
     for item in launch_hint.candidates(text):
         if item.evidence > launch_hint.TrainingEvidence.PYTHON and not item.auxiliary:
             return f"line {item.command.line} runs without fault tolerance: `{_shorten(item.command.source)}`"
-    return ""
+    return None
 
 
 class _Call(NamedTuple):
@@ -145,12 +165,14 @@ def _called_scripts(script: Script, callers: frozenset[Path]) -> Iterator[_Call]
         argv = command.argv
         if detect_launcher(argv) == "srun":
             _, argv = srun_syntax.split(argv[1:], unexpanded=True)
-        if argv and (path := wrappers.called_script(argv)):
-            text = wrappers.read_script(path)
-            if text is None or Path(path).resolve() in callers:
-                yield _Call(command, path, None)
-            else:
-                yield _Call(command, path, replace(script, path=Path(path), text=text))
+        path = wrappers.called_script(argv) if argv else None
+        if not path:
+            continue
+        text = wrappers.read_script(path)
+        if text is None or Path(path).resolve() in callers:
+            yield _Call(command, path, None)
+        else:
+            yield _Call(command, path, replace(script, path=Path(path), text=text))
 
 
 def _shorten(line: str) -> str:
@@ -158,9 +180,10 @@ def _shorten(line: str) -> str:
     return line if len(line) <= 60 else f"{line[:57]}..."
 
 
-def _missing_log_directory(script: Script, name: str) -> str:
+def _missing_log_directory(script: Script, name: str) -> str | None:
     """Returns a warning if the directory of --output or --error is missing, which fails the job without a log."""
     folder = PurePath(script.options.get(name, "")).parent
-    if "%" in str(folder) or (Path(script.options.get("chdir", "")) / folder).is_dir():
-        return ""
+    has_placeholder = "%" in str(folder)
+    if has_placeholder or Path(script.options.get("chdir", ""), folder).is_dir():
+        return None
     return f"the --{name} directory `{folder}` does not exist, so the job would fail: run `mkdir -p {folder}`"

@@ -19,7 +19,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.slurm.commands import CommandResult, Commands
 from slurm_ft.slurm.views import Unreachable
-from slurm_ft.submit.slurm_job import record_submission
+from slurm_ft.submit.submitted_run import record_submission
 from slurm_ft.util.files import write_json
 from tests.support.histories import T0, History, write_run
 

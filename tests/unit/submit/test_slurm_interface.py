@@ -34,7 +34,7 @@ from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
-from slurm_ft.submit import batch_step, slurm_job
+from slurm_ft.submit import batch_step, job_request
 from slurm_ft.submit.placement import check_gpus
 from slurm_ft.submit.sbatch import rejection_error, rejection_reason, submitted_job
 from slurm_ft.submit.scripts import sbatch_lines
@@ -133,7 +133,7 @@ def test_sbatch_network_overrides_the_profile(tmp_path: Path) -> None:
     settings = config.combine([config.profile("lumi-g")], {})
 
     def options(**environ: str) -> tuple[str, ...]:
-        return slurm_job.prepare(spec, tmp_path, None, {}, (), (), settings, environ).options
+        return job_request.prepare(spec, tmp_path, None, {}, (), (), settings, environ).options
 
     assert options() == ("--network=disable_rdzv_get,job_vni,single_node_vni", *options(SBATCH_NETWORK="job_vni"))
 

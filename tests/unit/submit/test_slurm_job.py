@@ -22,7 +22,8 @@ from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.job_main import SuperviseRun
-from slurm_ft.submit.slurm_job import JobRequest, submit
+from slurm_ft.submit.job_request import JobRequest
+from slurm_ft.submit.slurm_job import submit
 from slurm_ft.util.files import read_json
 
 

@@ -18,7 +18,7 @@ from slurm_ft.run_folder import job_record, lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit import misplaced_runs, queue_folder, stages
-from slurm_ft.submit.slurm_job import record_submission
+from slurm_ft.submit.submitted_run import record_submission
 from slurm_ft.util.files import read_json, write_json
 
 MONDAY = "out/20260105_120000"

@@ -10,12 +10,12 @@ from enum import StrEnum
 from typing import Any
 
 from slurm_ft.core import repeated_failures, saves
-from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import Event, fast_replace
 from slurm_ft.core.jit import JitStatus
 from slurm_ft.core.move_state import Moves
 from slurm_ft.core.phases import CHECKPOINT, EVAL
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.writes import Writes
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
 

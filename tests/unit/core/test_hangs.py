@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, hang_timeout, hanging, startup_limit, stuck_at_start
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.saves import PendingSave
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.writes import Writes
 
 
 def step_times(*moves: float) -> StepTimes:

@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.checkpoints import SHARED, Index, Writes
+from slurm_ft.core.checkpoints import SHARED, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.holders import Proposal, final_model_for, has_missed_checkpoint, newer_holders, outdated_for_good
 from slurm_ft.core.run_end import why_left_behind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, FinalModel, Replica, RunState, SavedState, State
 from slurm_ft.core.transitions import observe
+from slurm_ft.core.writes import Writes
 
 KILLED = Failure(0.0, "SIGKILL")
 FINAL_MODEL = Writes(final_ids=frozenset({"final"}))

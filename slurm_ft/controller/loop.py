@@ -199,9 +199,9 @@ class Supervisor:
                 self.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=within, giving_up=True)
             case actions.LowerQuorum():
                 self.record(Kind.QUORUM_LOWERED)
-            case actions.Park(replica, why):
+            case actions.WaitForNode(replica, why):
                 self.record(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
-            case actions.Strand(replica, why):
+            case actions.ContinueWithout(replica, why):
                 self.record(Kind.STRANDED, replica, why=why, **self._advice(self.state.replicas[replica]))
             case actions.Delay(replica, until, why):
                 self.record(Kind.DELAYED, replica, until=until, why=why)

@@ -67,15 +67,15 @@ class LowerQuorum:
 
 
 @dataclass(frozen=True)
-class Park:
-    """Make the replica wait for its missing node, because no spare node is left."""
+class WaitForNode:
+    """Park the replica: it waits for its missing node, because no spare node is left."""
 
     replica: int
     why: str
 
 
 @dataclass(frozen=True)
-class Strand:
+class ContinueWithout:
     """Tell the user that the run continues without a parked replica, whose nodes will not return."""
 
     replica: int
@@ -148,8 +148,8 @@ Action = (
     LaunchStep
     | TakeSpare
     | GiveUpState
-    | Park
-    | Strand
+    | WaitForNode
+    | ContinueWithout
     | Delay
     | StartRanks
     | ClearRanks

@@ -72,22 +72,19 @@ class Commits:
     def joined(self, other: Commits, usual: float = 0.0) -> Commits | None:
         """Returns this batch merged with `other`, or None if `other` does not continue it. `usual` is the step time to
         assume if both batches are too short to have one."""
-        if not (self.committed and other.committed):
+        if not _continues(self, other):
             return None
-        if other.first != self.last + 1 or other.quorum_id != self.quorum_id:
-            return None
-        if not math.isfinite(self.loss or 0.0) and math.isfinite(other.loss or 0.0):
-            return None  # the mean would hide that the loss has recovered
-        usual = self.step_seconds or other.step_seconds or usual
-        pause = other.began - self.ended
-        waited = max(0.0, pause - WAIT_FACTOR * usual) if usual else 0.0
-        train = (self.train[0], other.train[1]) if self.train and other.train else self.train or other.train
+        step_seconds = self.step_seconds or other.step_seconds or usual
+        waited = 0.0
+        if step_seconds:
+            pause = other.began - self.ended
+            waited = max(0.0, pause - WAIT_FACTOR * step_seconds)
         return fast_replace(
             other,
             first=self.first,
             began=self.began,
             ended=max(self.ended, other.ended),
-            train=train,
+            train=_joined_training_steps(self, other),
             lost=max(self.lost, other.lost),
             loss=_mean_loss(self, other),
             last_loss=other.last_loss or self.last_loss,
@@ -107,8 +104,11 @@ class Commits:
     def at(self, step: int) -> tuple[float, int | None]:
         """Returns the time and the training step of a sync step, by linear interpolation."""
         part = (step - self.first) / max(1, len(self) - 1)
-        train = None if self.train is None else round(self.train[0] + part * (self.train[1] - self.train[0]))
-        return self.began + part * (self.ended - self.began), train
+        t = self.began + part * (self.ended - self.began)
+        if self.train is None:
+            return t, None
+        first, last = self.train
+        return t, round(first + part * (last - first))
 
     def cut(self, last: int) -> tuple[Commits | None, Commits | None]:
         """Splits the batch after sync step `last`. An empty half is None."""
@@ -132,7 +132,8 @@ class Commits:
         """Returns the fields as JSON data, without the times and without default values."""
         data: dict[str, Any] = {"steps": [self.first, self.last], "quorum_id": self.quorum_id}
         for name, default in DEFAULTS.items():
-            if (value := getattr(self, name)) != default:
+            value = getattr(self, name)
+            if value != default:
                 data[name] = value
         return data
 
@@ -168,6 +169,9 @@ def from_event(event: Event) -> Commits:
     train_step = get_int(data, "train_step")
     loss = get_float(data, "loss")
     loss_step = get_int(data, "loss_step") or train_step
+    last_loss = None
+    if loss is not None and loss_step is not None:
+        last_loss = (loss_step, loss)
     return Commits(
         first=step,
         last=step,
@@ -178,21 +182,47 @@ def from_event(event: Event) -> Commits:
         train=None if train_step is None else (train_step, train_step),
         lost=max(0, get_int(data, "lost") or 0),
         loss=loss,
-        last_loss=None if loss is None or loss_step is None else (loss_step, loss),
+        last_loss=last_loss,
         tokens=get_int(data, "tokens"),
     )
 
 
+def _continues(first: Commits, second: Commits) -> bool:
+    """Returns whether the second batch can be appended to the first."""
+    if not first.committed or not second.committed:
+        return False
+    if second.first != first.last + 1 or second.quorum_id != first.quorum_id:
+        return False
+    loss_has_recovered = _is_nonfinite(first.loss) and not _is_nonfinite(second.loss)
+    return not loss_has_recovered  # the mean would hide that
+
+
+def _is_nonfinite(loss: float | None) -> bool:
+    return loss is not None and not math.isfinite(loss)
+
+
+def _joined_training_steps(first: Commits, second: Commits) -> tuple[int, int] | None:
+    if first.train is None:
+        return second.train
+    if second.train is None:
+        return first.train
+    return first.train[0], second.train[1]
+
+
 def _mean_loss(first: Commits, second: Commits) -> float | None:
-    if first.loss is None or second.loss is None:
-        return first.loss if second.loss is None else second.loss
+    if second.loss is None:
+        return first.loss
+    if first.loss is None:
+        return second.loss
     return (first.loss * len(first) + second.loss * len(second)) / (len(first) + len(second))
 
 
 def mean(values: Iterable[tuple[float | None, int]]) -> float | None:
     """Returns the weighted mean of (value, weight) pairs, ignoring values that are None."""
     known = [(value, weight) for value, weight in values if value is not None]
-    return sum(value * weight for value, weight in known) / sum(weight for _, weight in known) if known else None
+    if not known:
+        return None
+    return sum(value * weight for value, weight in known) / sum(weight for _, weight in known)
 
 
 # --- many replicas -------------------------------------------------------------------------------------------------
@@ -214,20 +244,37 @@ def to_groups(commits: Iterable[tuple[int, Commits]]) -> list[Group]:
 def _mean(batches: Sequence[Commits]) -> Commits:
     count = len(batches)
     loss = mean((batch.loss, 1) for batch in batches)
-    # The counters of replicas may differ, so the mean of only some would not be comparable with the next one.
-    tokens = mean((batch.tokens, 1) for batch in batches) if all(batch.tokens for batch in batches) else None
-    last_losses = [batch.last_loss for batch in batches if batch.last_loss]
-    loss_step = max((step for step, _ in last_losses), default=0)
-    last_loss = mean((value, 1) for step, value in last_losses if step == loss_step)
     return replace(
         batches[0],
-        last_loss=None if last_loss is None else (loss_step, float(f"{last_loss:.6g}")),
+        last_loss=_mean_last_loss(batches),
         began=sum(batch.began for batch in batches) / count,
         ended=sum(batch.ended for batch in batches) / count,
-        loss=None if loss is None else float(f"{loss:.6g}"),
-        tokens=None if tokens is None else round(tokens),
+        loss=None if loss is None else _to_six_digits(loss),
+        tokens=_mean_tokens(batches),
         waited=round(sum(batch.waited for batch in batches) / count, 3),
     )
+
+
+def _mean_last_loss(batches: Sequence[Commits]) -> tuple[int, float] | None:
+    """Returns the newest training step with a loss, and the mean of the losses at that step."""
+    losses = [batch.last_loss for batch in batches if batch.last_loss]
+    if not losses:
+        return None
+    newest = max(step for step, _ in losses)
+    values = [value for step, value in losses if step == newest]
+    return newest, _to_six_digits(sum(values) / len(values))
+
+
+def _mean_tokens(batches: Sequence[Commits]) -> int | None:
+    counts = [batch.tokens for batch in batches if batch.tokens]
+    # The counters of replicas may differ, so the mean of only some would not be comparable with the next one.
+    if len(counts) < len(batches):
+        return None
+    return round(sum(counts) / len(counts))
+
+
+def _to_six_digits(value: float) -> float:
+    return float(f"{value:.6g}")
 
 
 class _OpenBatch(NamedTuple):
@@ -248,7 +295,9 @@ class OpenCommits:
     def add(self, replica: int, n: int, commits: Commits) -> None:
         """Adds the commits of the agent's message number `n`."""
         batches = self._open.setdefault(replica, [])
-        merged = batches[-1].commits.joined(commits, self._usual.get(replica, 0.0)) if batches else None
+        merged = None
+        if batches:
+            merged = batches[-1].commits.joined(commits, self._usual.get(replica, 0.0))
         if merged is None:
             batches.append(_OpenBatch(n, commits))
         else:
@@ -257,7 +306,9 @@ class OpenCommits:
 
     def first_message(self, replica: int) -> int | None:
         """Returns the sequence number of the replica's oldest message whose commits are not logged yet, or None."""
-        return self._open[replica][0].first_message if replica in self._open else None
+        if replica not in self._open:
+            return None
+        return self._open[replica][0].first_message
 
     def take(self, replica: int | None = None) -> list[Group]:
         """Removes and returns the batches of one replica, or of all."""
@@ -320,13 +371,16 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
     began = 0.0  # the time of the first pending commit
     last = Event(0.0, Kind.COMMITS)  # the latest pending one
     for event in events:
-        ordinary = event.kind is Kind.COMMIT and event.data.get("committed") is True and not event.data.get("again")
-        seen[event.replica] += ordinary
+        joins = False
         if event.kind is Kind.RANKS_STARTED:
             seen[event.replica] = 0
-        joins = ordinary and event.replica is not None and seen[event.replica] > UNBATCHED_COMMITS
-        if pending and (not joins or event.t - began > MAX_BATCH_SECONDS):
-            yield Event(last.t, Kind.COMMITS, None, to_record(pending.take()), last.epoch)
+        elif _is_ordinary_commit(event):
+            seen[event.replica] += 1
+            joins = seen[event.replica] > UNBATCHED_COMMITS
+
+        ends_batch = not joins or event.t - began > MAX_BATCH_SECONDS
+        if pending and ends_batch:
+            yield _take_as_event(pending, last)
         if not joins:
             yield event
             continue
@@ -336,35 +390,53 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
         assert event.replica is not None
         pending.add(event.replica, 0, from_event(event))
     if pending:
-        yield Event(last.t, Kind.COMMITS, None, to_record(pending.take()), last.epoch)
+        yield _take_as_event(pending, last)
+
+
+def _is_ordinary_commit(event: Event) -> bool:
+    """Returns whether the event is a replica's vote that has succeeded at the first try."""
+    if event.kind is not Kind.COMMIT or event.replica is None:
+        return False
+    return event.data.get("committed") is True and not event.data.get("again")
+
+
+def _take_as_event(pending: OpenCommits, last: Event) -> Event:
+    return Event(last.t, Kind.COMMITS, None, to_record(pending.take()), last.epoch)
 
 
 def join_records(events: Iterable[Event]) -> Iterator[Event]:
     """Merges consecutive `commits` events, which reduces weeks of steady training to a few events."""
-    pending: tuple[Event, list[Group]] | None = None
+    pending: list[Group] = []
+    last = Event(0.0, Kind.COMMITS)  # the latest event whose groups are pending
     for event in events:
         groups = from_record(event) if event.kind is Kind.COMMITS else []
-        merged = _joined(pending[1], groups) if pending and groups else None
-        if pending and merged is None:
-            yield replace(pending[0], data=to_record(pending[1]))
-        if groups:
-            pending = event, merged or groups
-        else:
-            pending = None
+        if pending:
+            merged = _joined(pending, groups)
+            if merged is None:
+                yield replace(last, data=to_record(pending))
+            else:
+                groups = merged
+        pending = groups
+        last = event
+        if not groups:
             yield event
     if pending:
-        yield replace(pending[0], data=to_record(pending[1]))
+        yield replace(last, data=to_record(pending))
 
 
 def _joined(before: Sequence[Group], after: Sequence[Group]) -> list[Group] | None:
     """Merges each group with its continuation. Returns None unless every group has one."""
+    if len(before) != len(after):
+        return None
     result: list[Group] = []
-    for (replicas, earlier), (next_replicas, later) in zip(before, after, strict=False):
-        merged = earlier.joined(later) if replicas == next_replicas else None
+    for (replicas, earlier), (next_replicas, later) in zip(before, after, strict=True):
+        if replicas != next_replicas:
+            return None
+        merged = earlier.joined(later)
         if merged is None:
             return None
         result.append((replicas, merged))
-    return result if len(before) == len(after) else None
+    return result
 
 
 def expand(events: Iterable[Event], attempts: dict[int | None, Any] | None = None) -> Iterator[Event]:

@@ -61,14 +61,18 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
 
     # From here on, `spares` has only the nodes that may be taken. These copies of the state are never stored.
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
-    for_recovery = state if state.spares else replace(state, spares=move_decisions.last_resort_spares(state))
+    for_recovery = state
+    if not state.spares:
+        for_recovery = replace(state, spares=move_decisions.last_resort_spares(state))
 
     if give_up := restart_decisions.give_up_state(now, for_recovery, policy):
         return [give_up], {give_up.replica: give_up.why}
     why_end = run_end.why_run_must_end(now, for_recovery, policy)
     needs_replicas = not why_end and not state.training_is_finished
-    if needs_replicas and (take := lending.fill_parked(now, for_recovery, policy)):
-        return [take], {take.replica: f"spare node {take.spare} replaces {take.bad}"}
+    if needs_replicas:
+        take = lending.fill_parked(now, for_recovery, policy)
+        if take is not None:
+            return [take], {take.replica: f"spare node {take.spare} replaces {take.bad}"}
     actions, reasons = _supervise(now, for_recovery, policy, why_end)
     move, move_reasons = move_decisions.decide(now, state, policy, stopping=bool(why_end))
     if move:
@@ -118,15 +122,10 @@ def _end_for_relaunch(state: RunState) -> Decision:
     return actions, {replica.id: why for replica in state.replicas}
 
 
-def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> Decision:
-    """Starts, recovers and stops the replicas. `why_end` is '' unless the run must end."""
-    is_newly_given_up = bool(why_end) and not state.stop
-    if is_newly_given_up and state.running and not state.training_is_finished:
-        # The survivors hold updates that no checkpoint has. This becomes a stop, which later calls carry out.
-        end = run_end.failure_verdict(now, state, policy)
-        why = end.why if end.reason_code is Reason.NODES_LOST else why_end
-        stop = SaveAndStop(end.code, why, max(policy.save_within, LAST_SAVE_TIMEOUT), end.reason_code)
-        return [stop], {replica.id: replica.why or why for replica in state.replicas}
+def _supervise(now: float, state: RunState, policy: Policy, why_end: str | None) -> Decision:
+    """Starts, recovers and stops the replicas. `why_end` is None unless the run must end."""
+    if why_end and _needs_last_save(state):
+        return _save_and_stop(now, state, policy, why_end)
 
     actions: list[Action] = []
     if _quorum_blocks_save(state, policy) or _quorum_blocks_finish(state, policy):
@@ -141,14 +140,30 @@ def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> Dec
     return actions, reasons
 
 
-def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str) -> Decision:
+def _needs_last_save(state: RunState) -> bool:
+    """Returns whether a run that must end has survivors with updates that no checkpoint has, and no stop yet."""
+    if state.stop or state.training_is_finished:
+        return False
+    return bool(state.running)
+
+
+def _save_and_stop(now: float, state: RunState, policy: Policy, why_end: str) -> Decision:
+    """Turns the failure of the run into a stop, which later calls carry out."""
+    end = run_end.failure_verdict(now, state, policy)
+    why = end.why if end.reason_code is Reason.NODES_LOST else why_end
+    stop = SaveAndStop(end.code, why, max(policy.save_within, LAST_SAVE_TIMEOUT), end.reason_code)
+    return [stop], {replica.id: replica.why or why for replica in state.replicas}
+
+
+def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str | None) -> Decision:
     """Chooses at most one action for each replica. Lower replica numbers get the launches and the spares first."""
     actions: list[Action] = []
     reasons: dict[int, str] = {}
     launches = sum(replica.state is State.LAUNCHING for replica in state.replicas)
     is_ending = bool(why_end) or state.first_done is not None
     for replica in state.replicas:
-        if replica.state is State.TRAINING and not (is_ending or replica.unreachable or replica.jit.writing):
+        needs_attention = is_ending or replica.unreachable or replica.jit.writing
+        if replica.state is State.TRAINING and not needs_attention:
             continue  # the common case, which must stay cheap for a thousand replicas
         action, reason = _choose(now, replica, state, policy, why_end)
         if replica.jit.writing:
@@ -184,22 +199,41 @@ def _save_is_open(now: float, state: RunState, save: saves.PendingSave, policy: 
     may_overrun = state.giving_up and now < save.due + policy.save_timeout
     if may_overrun and any(_is_still_saving(replica, state, save) for replica in state.replicas):
         return True
-    # The final model is between two writers. Its holders may take no requests, and exit once all have given it up.
-    is_handed_over = state.writes.final_error and state.has_donor and not (state.left or state.training_is_finished)
-    is_expected = state.writes.active(state.running) or state.awaited_snapshots or (is_handed_over and not save.answers)
-    if state.stop and now < save.due and is_expected:
+    stop_has_time = bool(state.stop) and now < save.due
+    if stop_has_time and _expects_checkpoint(state, save):
         return True
-    pending = saves.waits_for(save, state.running, now, bool(state.stop))
-    if not pending:
+    pending = {number for number, _ in saves.waits_for(save, state.running, now, bool(state.stop))}
+    return bool(pending) and _is_worth_waiting_for(pending, state, save, policy)
+
+
+def _expects_checkpoint(state: RunState, save: saves.PendingSave) -> bool:
+    """Returns whether a checkpoint or a snapshot is being written, or is about to be."""
+    if state.writes.active(state.running) or state.awaited_snapshots:
+        return True
+    # The final model is between two writers. Its holders may take no requests, and exit once all have given it up.
+    has_exits = bool(state.left) or state.training_is_finished
+    is_handed_over = bool(state.writes.final_error) and state.has_donor and not has_exits
+    return is_handed_over and not save.answers
+
+
+def _is_worth_waiting_for(pending: set[int], state: RunState, save: saves.PendingSave, policy: Policy) -> bool:
+    """Returns whether the replicas that have not answered a checkpoint request may still add something to it."""
+    if not state.uses_torchft:
+        return True
+    if pending <= holders.outdated_for_good(state):
         return False
-    if state.uses_torchft and {number for number, _ in pending} <= holders.outdated_for_good(state):
-        return False
+    if any(state.replicas[number].committed is not None for number in pending):
+        return True
     # A replica that is still joining adds nothing to a complete checkpoint, and has nothing to save without a quorum.
-    only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
-    running = (state.replicas[number] for number in state.running)
-    has_state = any(replica.state is State.TRAINING or replica.healed_steps for replica in running)
-    will_never_train = bool(state.stop) and not has_state and len(state.running) < policy.min_replicas
-    return not (only_joining and (will_never_train or saves.outcome(save, True).complete))
+    return not _will_never_train(state, policy) and not saves.outcome(save, True).complete
+
+
+def _will_never_train(state: RunState, policy: Policy) -> bool:
+    """Returns whether a stopping run has no training state, and too few running replicas for a quorum."""
+    running = [state.replicas[number] for number in state.running]
+    if not state.stop or len(running) >= policy.min_replicas:
+        return False
+    return not any(replica.state is State.TRAINING or replica.healed_steps for replica in running)
 
 
 def _is_still_saving(replica: Replica, state: RunState, save: saves.PendingSave) -> bool:
@@ -210,31 +244,42 @@ def _is_still_saving(replica: Replica, state: RunState, save: saves.PendingSave)
     """
     if any(part.error for part in save.parts_of(replica.id)):
         return False
-    return state.is_writing(replica) if replica.id in state.writes.failed else state.is_saving(replica)
+    if replica.id in state.writes.failed:
+        return state.is_writing(replica)
+    return state.is_saving(replica)
 
 
 def _close_save(now: float, state: RunState, save: saves.PendingSave) -> EndSave | RepeatSave:
     """Ends a checkpoint request, or repeats it if its writer was lost and time remains."""
-    is_for_move = state.moves.current is not None and state.moves.current.id == save.id
-    is_needed = state.uses_torchft and not state.training_is_finished and not is_for_move
-    may_repeat = now < save.due and save.repeats < saves.MAX_REPEATS
     trained = [number for number in state.running if state.replicas[number].held_steps]
-    if is_needed and may_repeat and saves.has_lost_writer(save, trained):
+    if _may_repeat_save(now, state, save) and saves.has_lost_writer(save, trained):
         return RepeatSave(save)
     if state.awaited_snapshots:
         save = replace(save, snapshot_error=saves.NO_SNAPSHOT_IN_TIME)
     return EndSave(save.id, saves.outcome(save, state.is_one_training))
 
 
+def _may_repeat_save(now: float, state: RunState, save: saves.PendingSave) -> bool:
+    if not state.uses_torchft or state.training_is_finished:
+        return False
+    move = state.moves.current
+    if move is not None and move.id == save.id:
+        return False
+    return now < save.due and save.repeats < saves.MAX_REPEATS
+
+
 def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
     """Returns whether the survivors of a stopping run are too few for the quorum that their checkpoint needs."""
     is_saving_for_stop = state.stop and state.save and state.save.ranks
-    if not is_saving_for_stop or not state.uses_torchft or state.quorum_lowered:
+    has_minimum = state.uses_torchft and not state.quorum_lowered
+    if not is_saving_for_stop or not has_minimum:
         return False
     present = [replica for replica in state.replicas if replica.id in state.left or replica.is_donor]
+    if len(present) >= policy.min_replicas:
+        return False
     is_training = any(replica.state is State.TRAINING for replica in present)
     was_healed = any(state.replicas[number].healed_steps for number in state.running)
-    return len(present) < policy.min_replicas and (is_training or was_healed)
+    return is_training or was_healed
 
 
 def _quorum_blocks_finish(state: RunState, policy: Policy) -> bool:
@@ -246,10 +291,11 @@ def _quorum_blocks_finish(state: RunState, policy: Policy) -> bool:
 # --- One replica -----------------------------------------------------------------------------------------------------
 
 
-def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_end: str) -> Choice:
+def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_end: str | None) -> Choice:
     """Returns the replica's next action. The cases are in order of precedence."""
     if replica.state in FINAL:
-        return None, replica.why or (ALL_RANKS_DONE if replica.state is State.DONE else "it was stopped")
+        default = ALL_RANKS_DONE if replica.state is State.DONE else "it was stopped"
+        return None, replica.why or default
     if replica.state is State.ENDING:
         return None, f"stopping its job step: {replica.why}"
     if replica.refusal:  # also during a stop, whose grace period it must not get
@@ -259,7 +305,9 @@ def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_e
     if missing_nodes.must_drop_agent(now, replica, state, policy):
         first_host = next(iter(replica.unreachable))
         return DropAgent(replica.id, first_host), f"{', '.join(replica.unreachable)} is unreachable"
-    return _stop(now, replica, state, policy, why_end) or _advance(now, replica, state, policy)
+    if stop := _stop(now, replica, state, policy, why_end):
+        return stop
+    return _advance(now, replica, state, policy)
 
 
 def _end_finished(replica: Replica, state: RunState, policy: Policy) -> Choice:
@@ -270,7 +318,7 @@ def _end_finished(replica: Replica, state: RunState, policy: Policy) -> Choice:
     return EndStep(replica.id, State.DONE, ALL_RANKS_DONE, policy.stop_grace), ALL_RANKS_DONE
 
 
-def _stop(now: float, replica: Replica, state: RunState, policy: Policy, why_end: str) -> Choice | None:
+def _stop(now: float, replica: Replica, state: RunState, policy: Policy, why_end: str | None) -> Choice | None:
     """Stops a replica that the run no longer needs. Returns None if it stays in the run."""
     # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
     why = state.stop if state.training_is_finished else why_end
@@ -324,7 +372,7 @@ def _launching(now: float, replica: Replica, policy: Policy) -> Choice:
 
 def _current_attempt_failed(replica: Replica) -> bool:
     """Returns whether the current attempt has failed. A failed launch belongs to none, and has the number 0."""
-    return replica.failure is not None and replica.attempt != 0 and replica.failure.attempt == replica.attempt
+    return replica.attempt != 0 and replica.current_failure is not None
 
 
 def _has_new_job_step(replica: Replica) -> bool:

@@ -65,11 +65,17 @@ def compare(step: int, fingerprints: Mapping[RankId, Fingerprint]) -> Divergence
         if len(groups) == 1:
             continue
         largest = max(groups, key=len)
-        majority = 2 * len(largest) > len(rank_ids)
-        clear = clear and majority
-        outliers.update(rank_id for rank_id in rank_ids if not majority or rank_id not in largest)
-        within = within or _splits_a_replica(groups)
-    return Divergence(step, tuple(sorted(outliers)), clear, within) if outliers else None
+        has_majority = 2 * len(largest) > len(rank_ids)
+        if has_majority:
+            outliers.update(set(rank_ids) - set(largest))
+        else:
+            outliers.update(rank_ids)
+            clear = False
+        if _splits_a_replica(groups):
+            within = True
+    if not outliers:
+        return None
+    return Divergence(step, tuple(sorted(outliers)), clear, within)
 
 
 def _splits_a_replica(groups: Sequence[Sequence[RankId]]) -> bool:
@@ -110,12 +116,19 @@ def _explains(known: Divergence, result: Divergence, fingerprints: Mapping[RankI
     """
     if known.covers(result):
         return True
-    cleared = {
-        rank_id: fingerprint
-        for rank_id, fingerprint in fingerprints.items()
-        if (rank_id not in known.odd if known.within else rank_id[0] not in known.replicas)
-    }
-    return known.clear and not cleared.keys().isdisjoint(result.odd) and compare(result.step, cleared) is None
+    if not known.clear:
+        return False
+    cleared = {rank_id: fingerprint for rank_id, fingerprint in fingerprints.items() if not _is_blamed(rank_id, known)}
+    blames_cleared_ranks = any(rank_id in cleared for rank_id in result.odd)
+    return blames_cleared_ranks and compare(result.step, cleared) is None
+
+
+def _is_blamed(rank_id: RankId, known: Divergence) -> bool:
+    """Returns whether the rank is an outlier, or belongs to a replica that has diverged as a whole."""
+    if known.within:
+        return rank_id in known.odd
+    replica, _ = rank_id
+    return replica in known.replicas
 
 
 class Comparison:
@@ -181,9 +194,8 @@ def active_divergence(state: RunState) -> Divergence | None:
     if state.divergence is None:
         return None
     inactive = {replica.id for replica in state.replicas if replica.state in (State.PARKED, State.FAILED)}
-    return replace(
-        state.divergence, odd=tuple(rank_id for rank_id in state.divergence.odd if rank_id[0] not in inactive)
-    )
+    odd = tuple((replica, rank) for replica, rank in state.divergence.odd if replica not in inactive)
+    return replace(state.divergence, odd=odd)
 
 
 def notes(state: RunState) -> tuple[str, ...]:
@@ -211,7 +223,9 @@ def choose_response(state: RunState, divergence: Divergence, on_divergence: str)
         replica.id for replica in state.replicas if replica.state in RANKS_RUN and replica.id not in divergence.replicas
     ]
     can_heal = divergence.clear and healthy
-    return "note" if on_divergence == "heal" and not can_heal else on_divergence
+    if on_divergence == "heal" and not can_heal:
+        return "note"
+    return on_divergence
 
 
 def describe(state: RunState, divergence: Divergence) -> str:
@@ -219,8 +233,9 @@ def describe(state: RunState, divergence: Divergence) -> str:
     if not divergence.odd:
         return f"all weights are equal again at sync step {divergence.step}"
     names = _join_names([_name(state, divergence, replica) for replica in divergence.replicas])
-    before = "" if divergence.equal_at is None else f" (last equal at sync step {divergence.equal_at})"
-    when = f"at sync step {divergence.step}{before}"
+    when = f"at sync step {divergence.step}"
+    if divergence.equal_at is not None:
+        when += f" (last equal at sync step {divergence.equal_at})"
     if divergence.clear:
         is_one_replica = not divergence.within and len(divergence.replicas) == 1
         verb = "has" if is_one_replica or len(divergence.odd) == 1 else "have"
@@ -236,14 +251,18 @@ def _name(state: RunState, divergence: Divergence, number: int) -> str:
     hosts = dict.fromkeys(replica.hosts[rank // replica.ranks_per_host] for rank in ranks)
     name = f"replica {number}"
     if divergence.within or len(ranks) < replica.ranks:
-        name = f"rank{'s' if len(ranks) > 1 else ''} {_join_names(list(map(str, ranks)))} of {name}"
+        noun = "ranks" if len(ranks) > 1 else "rank"
+        name = f"{noun} {_join_names([str(rank) for rank in ranks])} of {name}"
     return f"{name} on {_join_names(list(hosts))}"
 
 
 def _join_names(names: list[str]) -> str:
     if len(names) > MAX_NAMES:
         names = [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+    *others, last = names
+    if not others:
+        return last
+    return f"{', '.join(others)} and {last}"
 
 
 def resume_source(stepped: Mapping[str, Any]) -> dict[str, Any]:
@@ -251,7 +270,9 @@ def resume_source(stepped: Mapping[str, Any]) -> dict[str, Any]:
     its `stepped` message. Returns {} if that is unknown."""
     if not isinstance(stepped.get("loaded"), bool):
         return {}
-    return {"source": "disk", "saved": stepped.get("saved")} if stepped["loaded"] else {"source": "none"}
+    if stepped["loaded"]:
+        return {"source": "disk", "saved": stepped.get("saved")}
+    return {"source": "none"}
 
 
 def describe_separate(replicas: int, hosts: int) -> str:

@@ -52,8 +52,10 @@ class OwnError:
         return self.text.partition(":")[0]
 
     def has_lasted(self, policy: Policy) -> bool:
-        is_outage = known_errors.classify({"what": self.text}) in known_errors.TRANSIENT
-        limit = max(policy.hang_after, policy.outage_timeout if is_outage else 0.0)
+        """Returns whether it has recurred for the hang timeout, and for the outage timeout if waiting may cure it."""
+        limit = policy.hang_after
+        if known_errors.classify({"what": self.text}) in known_errors.TRANSIENT:
+            limit = max(limit, policy.outage_timeout)
         return self.last - self.first >= limit
 
 
@@ -122,8 +124,10 @@ class FailedVotes:
 
     def to_restart(self, state: RunState, policy: Policy) -> dict[int, OwnError]:
         """Returns the replicas whose own error keeps failing the votes. The last with the newest state goes last."""
+        if not self._own_errors or not policy.hang_after:
+            return {}
         is_recovering = any(replica.state not in SETTLED for replica in state.replicas)
-        if not self._own_errors or not policy.hang_after or state.stop or is_recovering:
+        if state.stop or is_recovering:
             return {}
         running = state.running
         culprits = {

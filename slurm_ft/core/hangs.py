@@ -56,14 +56,19 @@ FINISHING_HINT = f'; if the script has more to do after its training, call repor
 
 def is_finishing(replica: Replica, state: RunState) -> bool:
     """Returns whether peers of the replica's ranks have succeeded, so that no more training steps can follow."""
-    training_is_over = state.uses_torchft and state.first_done is not None
-    return replica.state in RANKS_RUN and (bool(replica.done_ranks) or training_is_over)
+    if replica.state not in RANKS_RUN:
+        return False
+    return bool(replica.done_ranks) or state.training_is_finished
 
 
 def hang_timeout(times: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
     """Returns how many seconds a replica may stall. Uses the peers' step times if it has too few of its own."""
-    usual = times.usual or [seconds for peer in peers for seconds in peer.usual]
-    return max(hang_after, FACTOR * median(usual)) if usual else GRACE_FACTOR * hang_after
+    usual = times.usual
+    if not usual:
+        usual = [seconds for peer in peers for seconds in peer.usual]
+    if not usual:
+        return GRACE_FACTOR * hang_after
+    return max(hang_after, FACTOR * median(usual))
 
 
 def hanging(
@@ -83,12 +88,18 @@ def hanging(
     means that no other replica is training or will rejoin.
     """
     stalled = {replica: now - step_times[replica].moved_at for replica in training if replica in step_times}
-    late = [r for r, seconds in stalled.items() if seconds > hang_after]  # no timeout is shorter
-    timeouts = {r: hang_timeout(step_times[r], step_times.values(), hang_after) for r in late}
-    limits = {r: max(limit, GRACE_FACTOR * hang_after) if r in stepless else limit for r, limit in timeouts.items()}
-    hung = {r: stalled[r] for r in late if stalled[r] > limits[r]}
+    long_timeout = GRACE_FACTOR * hang_after
+    hung = {}
+    for replica, seconds in stalled.items():
+        if seconds <= hang_after:  # no timeout is shorter
+            continue
+        limit = hang_timeout(step_times[replica], step_times.values(), hang_after)
+        if replica in stepless:
+            limit = max(limit, long_timeout)
+        if seconds > limit:
+            hung[replica] = seconds
     if alone:
-        return {r: seconds for r, seconds in hung.items() if r in awaited or seconds > GRACE_FACTOR * hang_after}
+        return {r: seconds for r, seconds in hung.items() if r in awaited or seconds > long_timeout}
     peers = [step_times[r] for r in stalled if r not in hung and r not in stepless]
 
     def is_at_fault(replica: int) -> bool:
@@ -128,13 +139,19 @@ def stuck_at_start(
     `started` has the start times of the replicas without progress. Those in `joined` have created their torchft Manager
     and are exempt, because they must wait for their peers' next sync step.
     """
-    return {r: now - t for r, t in started.items() if peers_train and r not in set(joined) and now - t > limit}
+    if not peers_train:
+        return {}
+    exempt = set(joined)
+    return {replica: now - t for replica, t in started.items() if replica not in exempt and now - t > limit}
 
 
-def _position(progress: ReplicaProgress) -> str:
+def _describe_hang(seconds: float, progress: ReplicaProgress) -> str:
+    message = f"hang: no progress for {seconds:.0f} s"
     if progress.step is not None:
-        return f" at training step {progress.step}"
-    return f" after {max(progress.optimizer_steps.values())} optimizer steps" if progress.optimizer_steps else ""
+        return f"{message} at training step {progress.step}"
+    if progress.optimizer_steps:
+        return f"{message} after {max(progress.optimizer_steps.values())} optimizer steps"
+    return message
 
 
 class HangDetector:
@@ -204,8 +221,11 @@ class HangDetector:
 
     def restore_step_time(self, replica: int, seconds: float) -> None:
         """Uses an agent's median time between progress reports if this controller has not measured any."""
-        if seconds and replica in self._reporting and not self._step_times[replica].usual:
-            self._step_times[replica].steps.extend([seconds] * 3)  # outweighs the first, partial interval
+        if not seconds or replica not in self._reporting:
+            return
+        times = self._step_times[replica]
+        if not times.usual:
+            times.steps.extend([seconds] * 3)  # outweighs the first, partial interval
 
     def _advance(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         if replica in self._step_times:
@@ -265,17 +285,21 @@ class HangDetector:
                 message = f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
                 yield number, seconds, message + FINISHING_HINT
         for number, seconds in hung.items():
-            hint = FINISHING_HINT if is_finishing(state.replicas[number], state) else ""
-            yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}{hint}"
+            message = _describe_hang(seconds, progress.of(number))
+            if is_finishing(state.replicas[number], state):
+                message += FINISHING_HINT
+            yield number, seconds, message
         yield from self._find_stuck_at_start(state, progress, now, wall)
 
     def _find_stuck_at_start(
         self, state: RunState, progress: RunProgress, now: float, wall: float
     ) -> Iterator[tuple[int, float, str]]:
-        starting = [r for r in state.replicas if r.state is State.RUNNING]
-        if not starting or (state.uses_torchft and state.first_done is not None):
+        """Like `find`, for the replicas that have not made progress yet."""
+        if state.training_is_finished:
             return
-        starting = [r.to(r.state, max(r.since, self._idle_until.get(r.id, r.since))) for r in starting]
+        starting = [self._without_idle_time(r) for r in state.replicas if r.state is State.RUNNING]
+        if not starting:
+            return
         limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
         members = progress.members
         peers_train = state.uses_torchft and any(r.state is State.TRAINING for r in state.replicas)
@@ -289,30 +313,40 @@ class HangDetector:
             has_waited = now - self._waited_at.get(replica.id, -math.inf) < limit
             may_idle = replica.id in members and (peers_train or has_waited)
             idle = None if may_idle else self.startups.idle_seconds(replica, starting)
+            message = f"hang: training did not start within {seconds:.0f} s"
             if idle is None:
                 if replica.id in late:
-                    yield replica.id, seconds, f"hang: training did not start within {seconds:.0f} s"
+                    yield replica.id, seconds, message
             elif idle >= limit and (replica.id in late or self._must_start(replica)):
-                cause = f"no rank has computed, read or written for {idle:.0f} s"
-                yield replica.id, seconds, f"hang: training did not start within {seconds:.0f} s, and {cause}"
+                yield replica.id, seconds, f"{message}, and no rank has computed, read or written for {idle:.0f} s"
+
+    def _without_idle_time(self, replica: Replica) -> Replica:
+        """Returns the replica as if it had started when it was last outside of the training, if that is later."""
+        idle_until = self._idle_until.get(replica.id, -math.inf)
+        return replica.to(replica.state, max(replica.since, idle_until))
 
     def _must_start(self, replica: Replica) -> bool:
         """Returns whether idling is a hang although no peer is kept waiting."""
         may_wait = not {AFTER_TRAINING, *STEPLESS_PHASES}.isdisjoint(replica.phases.values())
-        return not may_wait and (replica.attempt > 1 or self._startup_timeout > 0)
+        if may_wait:
+            return False
+        return replica.attempt > 1 or self._startup_timeout > 0
 
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""
         stepless_is_timed = state.uses_torchft or self._restarts_unreported
-        phases = {AFTER_TRAINING, *(() if stepless_is_timed else STEPLESS_PHASES)}
+        phases = {AFTER_TRAINING}
+        if not stepless_is_timed:
+            phases |= STEPLESS_PHASES
         return {r.id for r in state.replicas if not phases.isdisjoint(r.phases.values())}
 
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
         """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
         if self.all_ranks_wait(replica) or self._is_voting(replica.id, now):
             self._waited_at[replica.id] = now
-        times = self._step_times.get(replica.id)
-        active_at = max(self._waited_at.get(replica.id, -math.inf), times.moved_at if times else -math.inf)
+        active_at = self._waited_at.get(replica.id, -math.inf)
+        if times := self._step_times.get(replica.id):
+            active_at = max(active_at, times.moved_at)
         return min(wall - replica.since, now - active_at) <= GRACE_FACTOR * self._hang_after
 
     def _find_stalled(self, state: RunState, progress: RunProgress, now: float) -> dict[int, float]:
@@ -321,38 +355,65 @@ class HangDetector:
             self._quorum_possible(state, now)
             self._waiting = frozenset()
             return {}  # fast path
-        replicas = state.replicas
-        finished = state.uses_torchft and state.first_done is not None  # the rest may be writing the last checkpoint
-        training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
-        stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
-        evaluating = {r.id for r in replicas if r.is_evaluating}
-        for number in self._evaluating - evaluating:  # its evaluation must not count against the shorter timeout
-            self.excuse(number, now)
-        self._evaluating = evaluating
-        stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)
-        alone = finished or sum(r.state not in FINAL for r in replicas) == 1
-        waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))
-        for number in self._waiting - waiting:  # the wait was no fault of its own
-            self.came_back(number, now)
-        self._waiting = waiting
-        may_be_needed = alone and not (finished and state.writes.final_writer)  # to write the result
-        # That the peers have finished early must not prolong a hang, and with it the job.
-        awaited = {r.id for r in replicas if progress.is_left_behind(r, state)} - waiting
-        if not may_be_needed:
-            awaited |= progress.awaited.keys()
-        hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting, awaited)
-        hung = {r: seconds for r, seconds in self._without_shared(hung, state).items() if not self._is_voting(r, now)}
-        if hung and not alone:
-            hung = self._without_last_holder(hung, state)
+
+        self._track_evaluations(state, now)
+        self._track_waits(state, now)
+        training = frozenset(r.id for r in state.replicas if r.state is State.TRAINING)
+        hung = self._find_at_fault(training, state, progress, now)
         if not hung and self._quorum_possible(state, now):
-            hung = deadlocked(self._step_times, training, now, self._hang_after, waiting)
-            if hung and not finished:
+            hung = deadlocked(self._step_times, training, now, self._hang_after, self._waiting)
+            if hung and not state.training_is_finished:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
         hung = {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
         if hung:
-            for number in waiting - hung.keys():  # they have stalled for just as long, and need a moment to go on
+            for number in self._waiting - hung.keys():  # they have stalled for just as long, and need a moment to go on
                 self.excuse(number, now)
         return hung
+
+    def _track_evaluations(self, state: RunState, now: float) -> None:
+        """Restarts the timers of replicas whose evaluation has ended. It must not count against the shorter timeout."""
+        evaluating = {r.id for r in state.replicas if r.is_evaluating}
+        for number in self._evaluating - evaluating:
+            self.excuse(number, now)
+        self._evaluating = evaluating
+
+    def _track_waits(self, state: RunState, now: float) -> None:
+        """Notes which replicas wait for a quorum. A wait that has ended was no fault of the replica's own."""
+        waiting = frozenset(r.id for r in state.replicas if self.all_ranks_wait(r))
+        for number in self._waiting - waiting:
+            self.came_back(number, now)
+        self._waiting = waiting
+
+    def _find_at_fault(
+        self, training: frozenset[int], state: RunState, progress: RunProgress, now: float
+    ) -> dict[int, float]:
+        """Returns the stalled replicas that are at fault themselves, and that nothing speaks for sparing."""
+        # Once a peer has finished, the rest may be writing the last checkpoint.
+        alone = state.training_is_finished or sum(r.state not in FINAL for r in state.replicas) == 1
+        stepless = self._stepless(state)
+        awaited = self._awaited(state, progress, alone)
+        hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, self._waiting, awaited)
+        hung = self._without_shared(hung, state)
+        hung = {r: seconds for r, seconds in hung.items() if not self._is_voting(r, now)}
+        if hung and not alone:
+            hung = self._without_last_holder(hung, state)
+        return hung
+
+    def _stepless(self, state: RunState) -> frozenset[int]:
+        """Returns the replicas that are not expected to take training steps now."""
+        in_phase = {r.id for r in state.replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values())}
+        writing = {r.id for r in state.replicas if state.is_writing(r)}
+        return frozenset(in_phase | writing | self._exempt(state))
+
+    def _awaited(self, state: RunState, progress: RunProgress, alone: bool) -> set[int]:
+        """Returns the replicas that keep a quorum or the end of the job waiting."""
+        # That the peers have finished early must not prolong a hang, and with it the job.
+        awaited = {r.id for r in state.replicas if progress.is_left_behind(r, state)} - self._waiting
+        has_result = state.training_is_finished and bool(state.writes.final_writer)
+        may_have_to_write_result = alone and not has_result
+        if not may_have_to_write_result:
+            awaited |= progress.awaited.keys()
+        return awaited
 
     def _without_shared(self, hung: dict[int, float], state: RunState) -> dict[int, float]:
         """Spares the replicas that are within their timeout, not counting a pause that their peers have shared."""
@@ -369,7 +430,10 @@ class HangDetector:
     def _find_blocking_stop(self, state: RunState, now: float, wall: float) -> dict[int, float]:
         """Returns the stalled replicas without which their peers get no quorum for the checkpoint of a stop."""
         save = state.save
-        if not state.stop or save is None or save.answers or save.due - wall >= self._last_call:
+        if not state.stop or save is None:
+            return {}
+        has_time = save.due - wall >= self._last_call
+        if save.answers or has_time:
             return {}
         if any(write.data.get("id") == save.id for write in state.writes.active(state.running)):
             return {}  # the checkpoint needs no further quorum
@@ -410,25 +474,33 @@ class HangDetector:
     def _quorum_possible(self, state: RunState, now: float) -> bool:
         """Returns whether enough replicas remain for a quorum. Resets the hang timers when that becomes true again."""
         before = self._enough
-        active = sum(r.state not in FINAL | {State.PARKED} for r in state.replicas)
-        self._enough = active >= state.required_replicas(self._min_replicas)
+        self._enough = state.active_count >= state.required_replicas(self._min_replicas)
         if self._enough and not before:
             self.reset_timers(now)
         return self._enough
 
     def _find_stuck_at_exit(self, state: RunState, now: float) -> Iterator[tuple[int, float]]:
-        """Yields (replica, seconds) if some ranks exited with code 0 and the others have made no progress since. Those
-        may be writing the last checkpoint, so they get the longer timeout."""
-        for r in state.replicas:
-            if not r.done_ranks or r.state not in RANKS_RUN:
+        """Yields (replica, seconds) if some ranks exited with code 0 and the others have made no progress since.
+
+        Those may be writing the last checkpoint, so they get the longer timeout.
+        """
+        for replica in state.replicas:
+            if not replica.done_ranks or replica.state not in RANKS_RUN:
                 continue
-            is_not_timed = r.id in self._stepped_at and r.id not in self._step_times  # it reports no progress
-            if self._optimizer_runs(r.id, now) or is_not_timed:
+            times = self._step_times.get(replica.id)
+            reports_no_progress = times is None and replica.id in self._stepped_at
+            if reports_no_progress or self._optimizer_runs(replica.id, now):
                 continue
-            known_exits, _ = self._exited.get(r.id, (0, now))
-            if known_exits != len(r.done_ranks):
-                self._exited[r.id] = len(r.done_ranks), now
-            _, since = self._exited[r.id]
-            seconds = now - max(since, self._step_times[r.id].moved_at if r.id in self._step_times else since)
-            if seconds > GRACE_FACTOR * self._hang_after:
-                yield r.id, seconds
+            since = self._last_exit(replica, now)
+            if times is not None:
+                since = max(since, times.moved_at)
+            if now - since > GRACE_FACTOR * self._hang_after:
+                yield replica.id, now - since
+
+    def _last_exit(self, replica: Replica, now: float) -> float:
+        """Returns when the number of the replica's ranks that have exited with code 0 was last seen to change."""
+        known_exits, since = self._exited.get(replica.id, (0, now))
+        if known_exits == len(replica.done_ranks):
+            return since
+        self._exited[replica.id] = len(replica.done_ranks), now
+        return now

@@ -27,6 +27,10 @@ class Proposal:
     is_minority: bool
     hands_over: bool
 
+    def members(self, state: RunState) -> list[Replica]:
+        """Returns the sender and the other replicas of its quorum."""
+        return [state.replicas[number] for number in {self.sender, *self.quorum}]
+
 
 def newer_holders(proposal: Proposal, peers: Collection[int], state: RunState) -> list[Replica]:
     """Returns the replicas whose state forbids the commit, newest first. The `peers` run or have finished."""
@@ -46,29 +50,41 @@ def describe_repetition(replica: int, verb: str, sync_steps: int) -> str:
 
 
 def _ahead(proposal: Proposal, peers: Collection[int], state: RunState) -> list[Replica]:
+    """Returns the peers outside the quorum that hold a newer state than it has."""
     # A quorum whose own member has been further has rolled back on purpose.
-    reached = max(proposal.step, *(state.replicas[number].sync_steps for number in {proposal.sender, *proposal.quorum}))
+    furthest_member = max(member.sync_steps for member in proposal.members(state))
+    reached = max(proposal.step, furthest_member)
     outsiders = (state.replicas[number] for number in peers if number not in proposal.quorum)
     return [replica for replica in outsiders if replica.held_steps > reached]
 
 
 def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
     """Returns whether the sender may be the only one left to write a result, because the holder has gone without."""
-    has_gone = holder.has_finished or (holder.has_left and not proposal.hands_over)
-    if state.writes.final_ids or not has_gone:
+    if state.writes.final_ids:
         return False
-    sender = state.replicas[proposal.sender]
-    members = (state.replicas[number] for number in {proposal.sender, *proposal.quorum})
-    has_other_history = any(results.is_overruled(member, state) for member in members)
-    has_missed_last_step = holder.committed == proposal.step and not has_other_history
-    # A holder that has only left may be about to save the result, which a longer second history would overwrite.
-    return has_missed_last_step or (holder.has_finished and _may_train_again(sender, state))
+    if holder.has_finished:
+        sender = state.replicas[proposal.sender]
+        return _has_missed_only_last_step(proposal, holder, state) or _may_train_again(sender, state)
+    if holder.has_left and not proposal.hands_over:
+        # A holder that has only left may be about to save the result, which a longer second history would overwrite.
+        return _has_missed_only_last_step(proposal, holder, state)
+    return False
+
+
+def _has_missed_only_last_step(proposal: Proposal, holder: Replica, state: RunState) -> bool:
+    """Returns whether the quorum proposes the holder's last sync step, and has the same history up to it."""
+    if holder.committed != proposal.step:
+        return False
+    return not any(results.is_overruled(member, state) for member in proposal.members(state))
 
 
 def _may_train_again(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica may train the steps that its finished peers have already trained."""
     trains_since_finish = state.first_done is not None and replica.since >= state.first_done
     has_started_late = (replica.committed is None or trains_since_finish) and replica.failure is None
-    return (has_started_late and _lacks_result(state)) or may_finish_alone(replica, state)
+    if has_started_late:
+        return _lacks_result(state)
+    return may_finish_alone(replica, state)
 
 
 def _lacks_result(state: RunState) -> bool:
@@ -78,23 +94,33 @@ def _lacks_result(state: RunState) -> bool:
 def may_finish_alone(replica: Replica, state: RunState) -> bool:
     """Returns whether the replica may train all steps that it has missed, because the run would have no result.
 
-    That is a replica 0 with a state of this training, or a member of a quorum with replica 0 that we have held back. A
-    restart without a heal may have begun at step 0.
+    That is a replica 0 with a state of this training, or a member of a quorum with replica 0 that we have held back.
     """
-    has_state = replica.healed_steps > 0 or (replica.committed is not None and replica.failure is None)
-    is_writer = replica.id in state.held_writers or (replica.id == 0 and has_state)
+    is_first_with_state = replica.id == 0 and _has_state_of_training(replica)
+    is_writer = is_first_with_state or replica.id in state.held_writers
     return is_writer and _lacks_result(state)
+
+
+def _has_state_of_training(replica: Replica) -> bool:
+    if replica.healed_steps > 0:
+        return True
+    # A restart without a heal may have begun at step 0.
+    return replica.committed is not None and replica.failure is None
 
 
 def may_join_first(replica: Replica, state: RunState) -> bool:
     """Returns whether the replica may train with a replica 0 that finishes after its peers."""
     first = state.replicas[0]
-    return first.state in RANKS_RUN and may_finish_alone(first, state) and _may_train_again(replica, state)
+    first_trains_on = first.state in RANKS_RUN and may_finish_alone(first, state)
+    return first_trains_on and _may_train_again(replica, state)
 
 
 def has_finished(replica: Replica, state: RunState) -> bool:
-    """A replica that exits during a stop counts as stopped, also if it has reached the final save."""
-    return replica.has_finished or (replica.id in state.left and bool(state.writes.final_writer))
+    """Returns whether the replica has reached the end of the training."""
+    if replica.has_finished:
+        return True
+    # A replica that exits during a stop counts as stopped, also if it has reached the final save.
+    return replica.id in state.left and bool(state.writes.final_writer)
 
 
 def outdated_for_good(state: RunState) -> set[int]:
@@ -103,8 +129,12 @@ def outdated_for_good(state: RunState) -> set[int]:
     behind = [replica for replica in state.replicas if replica.sync_steps < final_steps]
     if state.writes.final_ids:
         return {replica.id for replica in behind}
-    far_behind = (each for each in behind if each.sync_steps + 1 < final_steps or results.is_overruled(each, state))
-    return {replica.id for replica in far_behind if not _may_train_again(replica, state)}
+    outdated = set()
+    for replica in behind:
+        is_far_behind = replica.sync_steps + 1 < final_steps or results.is_overruled(replica, state)
+        if is_far_behind and not _may_train_again(replica, state):
+            outdated.add(replica.id)
+    return outdated
 
 
 def final_model_for(replica: Replica, state: RunState) -> FinalModel | None:
@@ -113,11 +143,16 @@ def final_model_for(replica: Replica, state: RunState) -> FinalModel | None:
     Only replica 0 does so, because scripts write their own files there. It commits nothing, so the history stays one.
     """
     model = state.final_model
-    if model is None or replica.id != 0 or replica.state not in RANKS_RUN or state.stop:
+    if model is None or replica.id != 0:
+        return None
+    waits_for_peers = replica.state in RANKS_RUN and not state.stop
+    if not waits_for_peers or not state.training_is_finished:
         return None
     is_behind = max(replica.sync_steps, replica.healed_steps) < model.sync_steps
     peers_trained_on = any(peer.sync_steps > model.sync_steps for peer in state.replicas)
-    return model if state.training_is_finished and is_behind and not peers_trained_on else None
+    if is_behind and not peers_trained_on:
+        return model
+    return None
 
 
 def has_missed_checkpoint(proposal: Proposal, state: RunState) -> bool:
@@ -125,11 +160,13 @@ def has_missed_checkpoint(proposal: Proposal, state: RunState) -> bool:
 
     Only a checkpoint from after its start counts, because a script may choose an older one on purpose, or load none.
     """
-    members = [state.replicas[number] for number in {proposal.sender, *proposal.quorum}]
     saved = state.saved_state
-    if saved is None or any(member.committed is not None for member in members):
+    if saved is None or proposal.step >= saved.sync_steps:
         return False
-    return proposal.step < saved.sync_steps and all(saved.attempts.get(each.id) == each.attempt for each in members)
+    members = proposal.members(state)
+    if any(member.committed is not None for member in members):
+        return False
+    return all(saved.attempts.get(member.id) == member.attempt for member in members)
 
 
 def describe(holder: Replica) -> str:
@@ -142,10 +179,16 @@ def is_last_holder(replica: Replica, state: RunState, leaving: Collection[int] =
     A peer that is one sync step behind still has its own. But it must not replace a writer of the final model, which
     may only be cut off, and would later write another result to the same URL.
     """
-    writes = (event for event in state.writes.open if event.replica == replica.id and event.data.get("final"))
-    lag = 0 if any(event.data["attempt"] == replica.attempt for event in writes) else 1
-    donors = (peer for peer in state.replicas if peer.is_donor and peer.id != replica.id and peer.id not in leaving)
-    return not (state.uses_torchft and any(peer.sync_steps + lag >= replica.sync_steps for peer in donors))
+    if not state.uses_torchft:
+        return True
+    lag = 0 if _writes_final_model(replica, state) else 1
+    staying = (peer for peer in state.replicas if peer.id != replica.id and peer.id not in leaving)
+    return not any(peer.is_donor and peer.sync_steps + lag >= replica.sync_steps for peer in staying)
+
+
+def _writes_final_model(replica: Replica, state: RunState) -> bool:
+    writes = state.writes.active({replica.id: replica.attempt})
+    return any(write.replica == replica.id and write.data.get("final") for write in writes)
 
 
 def is_needed_as_donor(replica: Replica, state: RunState, leaving: Collection[int] = ()) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from slurm_ft.core import known_errors, move_transitions
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.state import FINAL, RANKS_RUN, LostHost, Replica, RunState, State, Straggler
 
 
@@ -44,11 +45,7 @@ def spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
 
     state = _end_straggler(state, bad, event.t)
     suspected_of = state.last_failure_of(before.id) if event.data.get("trial") else None
-    # An outage may end just as the spare starts, so a storage or network error proves nothing against the node.
-    # Nor does a lack of memory, since any restart relieves a leak.
-    may_be_innocent = suspected_of is not None and (
-        suspected_of.cause in known_errors.TRANSIENT or suspected_of.lacks_memory
-    )
+    may_be_innocent = suspected_of is not None and _proves_nothing(suspected_of)
     entry = LostHost(
         t=event.t,
         why=before.failure.what if before.failure else "",
@@ -58,8 +55,16 @@ def spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     return replace(state, lost={**state.lost, bad: entry})
 
 
+def _proves_nothing(failure: PastFailure) -> bool:
+    """Returns whether the failure may stop on a spare although its node was not at fault.
+
+    An outage of the storage or the network may end just as the spare starts, and any restart relieves a memory leak.
+    """
+    return failure.cause in known_errors.TRANSIENT or failure.lacks_memory
+
+
 def _after_loan(lender: Replica, lent: str, bad: str) -> Replica:
-    """The lender waits for the bad node in place of the one that it has lent."""
+    """Returns the lender, which now waits for the bad node in place of the one that it has lent."""
     return replace(
         lender,
         hosts=tuple(bad if host == lent else host for host in lender.hosts),
@@ -77,10 +82,11 @@ def make_spare(state: RunState, host: str) -> RunState:
 
 
 def _removed(state: RunState, event: Event) -> RunState:
-    """Slurm has taken a node from the job. A replica with running ranks learns of that from its agents."""
+    """Records that Slurm has taken a node from the job. A replica with running ranks learns of that from its agents."""
     host = _host(event)
     for replica in state.replicas:
-        if host in replica.hosts and host not in replica.suspects and replica.state not in RANKS_RUN | FINAL:
+        relies_on_host = host in replica.hosts and host not in replica.suspects
+        if relies_on_host and replica.state not in RANKS_RUN | FINAL:
             state = state.with_replica(replace(replica, suspects=(*replica.suspects, host)))
     spares = tuple(spare for spare in state.spares if spare != host)
     return replace(state, removed=state.removed | {host}, spares=spares)

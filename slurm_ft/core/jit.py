@@ -68,7 +68,8 @@ class JitIndex:
         data = event.data
         if kind is Kind.JIT_ENDED:
             self._observe_result(event)
-            if data.get("complete") or data.get("error") or data.get("lost"):
+            had_something_to_write = data.get("complete") or data.get("error") or data.get("lost")
+            if had_something_to_write:
                 self.all.append(event)
         elif kind is Kind.JIT_STORED:
             self._observe_result(event)
@@ -77,18 +78,22 @@ class JitIndex:
         elif kind is Kind.RUN_ENDED and data.get("code") == 0:
             self.current.clear()
             self.held.clear()
-        elif notes.topic(event) is notes.Topic.RANK_WARNING:  # rank 0 says so when it gives a checkpoint up
-            key, _ = notes.warning_of(event)
-            for events in (self.current, self.held):
-                for replica, saved in list(events.items()):
-                    if key == f"jit_set_aside:{replica}:{saved.data['step']}":
-                        del events[replica]
-        elif event.replica in self.current or event.replica in self.held:
-            is_superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
-            is_passed_over = kind is Kind.PHASE and data.get("source") == "disk"
-            if is_superseded or is_passed_over:
-                self.current.pop(event.replica, None)
-                self.held.pop(event.replica, None)
+        elif notes.topic(event) is notes.Topic.RANK_WARNING:
+            self._observe_warning(event)
+        elif self._has_checkpoint(event.replica) and _makes_obsolete(event):
+            self.current.pop(event.replica, None)
+            self.held.pop(event.replica, None)
+
+    def _has_checkpoint(self, replica: int | None) -> bool:
+        return replica in self.current or replica in self.held
+
+    def _observe_warning(self, event: Event) -> None:
+        """Forgets a checkpoint that the ranks have given up, which rank 0 says in a warning."""
+        key, _ = notes.warning_of(event)
+        for events in (self.current, self.held):
+            for replica, saved in list(events.items()):
+                if key == f"jit_set_aside:{replica}:{saved.data['step']}":
+                    del events[replica]
 
     def _observe_result(self, event: Event) -> None:
         data = event.data
@@ -104,6 +109,7 @@ class JitIndex:
             self.held[replica] = event
 
     def _withdraw(self, loss: Event) -> None:
+        """Forgets a checkpoint that was reported as complete, and has been lost since."""
         for events in (self.held, self.current):
             promise = events.get(loss.replica)
             if promise is not None and _instant(promise) == _instant(loss):
@@ -112,6 +118,7 @@ class JitIndex:
                 return
 
     def _settle_held(self, stored: Event) -> None:
+        """Forgets the keepers' checkpoint once storage has that one, or a later one."""
         held = self.held.get(stored.replica)
         if held is None or _instant(stored) < _instant(held):
             return
@@ -121,5 +128,13 @@ class JitIndex:
             self.all[self.all.index(held)] = replace(held, data=data)
 
 
+def _makes_obsolete(event: Event) -> bool:
+    """Returns whether the replica has completed an ordinary checkpoint, or has resumed from one."""
+    if event.kind is Kind.CHECKPOINT_ENDED:
+        return bool(event.data.get("complete"))
+    return event.kind is Kind.PHASE and event.data.get("source") == "disk"
+
+
 def _instant(event: Event) -> tuple[int, int]:
+    """Returns the attempt and the training step of a checkpoint, which order it among the others."""
     return get_int(event.data, "attempt") or 0, event.data["step"]

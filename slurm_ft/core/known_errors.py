@@ -16,6 +16,8 @@ from slurm_ft.errors import without_hints
 GPU = "gpu"
 STORAGE = "storage"
 NETWORK = "network"
+UNCLASSIFIED = ""
+"""The class of an error for which the program may be at fault. The classes are stored as the `cause` of a failure."""
 TRANSIENT = frozenset({STORAGE, NETWORK})
 
 ROCR_ECC_ERROR = r"HW Exception by GPU.*reason ?: ?ECC|Memory access fault by GPU.*[DS]RAM ECC failure"
@@ -107,14 +109,23 @@ def _patterns() -> dict[str, re.Pattern[str]]:
 
 
 def classify(failure: Mapping[str, Any]) -> str:
-    """Returns GPU, STORAGE or NETWORK for the data of a RANK_FAILED event, or '' if the program may be at fault."""
+    """Returns GPU, STORAGE, NETWORK or UNCLASSIFIED for the data of a RANK_FAILED event."""
     if failure.get("link"):
         return NETWORK
-    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
-    if has_other_cause or failure.get("signal") == "SIGKILL":
-        return ""
+    if _has_other_cause(failure):
+        return UNCLASSIFIED
     text = _error_text(failure)
-    return next((cause for cause, pattern in _patterns().items() if pattern.search(text)), "")
+    for cause, pattern in _patterns().items():
+        if pattern.search(text):
+            return cause
+    return UNCLASSIFIED
+
+
+def _has_other_cause(failure: Mapping[str, Any]) -> bool:
+    """Returns whether something else has ended the rank than an error in its output."""
+    if failure.get("signal") == "SIGKILL":
+        return True
+    return any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
 
 
 def lacks_memory(failure: Mapping[str, Any]) -> bool:
@@ -136,17 +147,22 @@ def is_timeout(failure: Mapping[str, Any]) -> bool:
     return TIMEOUT.search(_error_text(failure)) is not None
 
 
-def lost_contact(failure: Mapping[str, Any]) -> str:
-    """Returns the words which show that a rank has failed for lack of another one, or ''."""
-    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused", "link"))
-    if has_other_cause or failure.get("signal") == "SIGKILL" or classify(failure) == GPU:
-        return ""
+def lost_contact(failure: Mapping[str, Any]) -> str | None:
+    """Returns the words which show that a rank has failed for lack of another one, or None."""
+    if failure.get("link") or _has_other_cause(failure):
+        return None
+    if classify(failure) == GPU:
+        return None
     found = LOST_CONTACT.search(_error_text(failure))
-    return (found[1] or found[2]).replace("NCCL reports", "an NCCL error") if found else ""
+    if found is None:
+        return None
+    words = found[1] or found[2]
+    return words.replace("NCCL reports", "an NCCL error")
 
 
 def _error_text(failure: Mapping[str, Any]) -> str:
     # The text may be the tail of a log. Earlier tracebacks in it were handled, and indented lines are source code.
-    last = UNCHAINED_TRACEBACK.split(RANK_PREFIX.sub("", str(failure.get("traceback", ""))))[-1]
+    text = RANK_PREFIX.sub("", str(failure.get("traceback", "")))
+    last = UNCHAINED_TRACEBACK.split(text)[-1]
     messages = [line for line in last.splitlines() if not line.startswith("    ")]
     return without_hints("\n".join([str(failure.get("what", "")), *messages]))

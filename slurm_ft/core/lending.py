@@ -26,8 +26,9 @@ def fill_parked(now: float, state: RunState, policy: Policy) -> TakeSpare | None
     parked = state.parked
     for replica in parked:
         # A node that has returned is a spare. It takes its own place first, or two replicas might list it.
-        if returned := next((host for host in replica.suspects if host in state.spares), None):
-            return TakeSpare(replica.id, bad=returned, spare=returned)
+        for host in replica.suspects:
+            if host in state.spares:
+                return TakeSpare(replica.id, bad=host, spare=host)
 
     idle = len(state.spares) + sum(len(replica.hosts) - len(replica.suspects) for replica in parked)
     if not parked or idle < len(parked[0].hosts):
@@ -42,11 +43,13 @@ def fill_parked(now: float, state: RunState, policy: Policy) -> TakeSpare | None
 
 def with_loans(now: float, borrower: Replica, state: RunState, policy: Policy) -> RunState:
     """Returns a copy of the state whose spares end with the nodes that the replica may borrow, if they complete it."""
-    if len(borrower.hosts) == 1 or not (state.lost or state.removed or state.unhealthy or state.moves.withheld):
+    run_lacks_nodes = state.lost or state.removed or state.unhealthy or state.moves.withheld
+    if len(borrower.hosts) == 1 or not run_lacks_nodes:
         return state  # no replica has a node to lend. This must stay cheap when a thousand fail at once
     unfit = {*state.unhealthy, *state.faulty, *state.moves.drained, *state.moves.requested}
-    lenders = _lenders(now, borrower, state, policy)
-    loans = [host for each in lenders for host in each.hosts if host not in each.missing and host not in unfit]
+    loans = []
+    for lender in _lenders(now, borrower, state, policy):
+        loans += [host for host in lender.hosts if host not in lender.missing and host not in unfit]
     if not loans or len(state.spares) + len(loans) < len(borrower.missing):
         return state
     return replace(state, spares=(*state.spares, *loans))
@@ -54,19 +57,25 @@ def with_loans(now: float, borrower: Replica, state: RunState, policy: Policy) -
 
 def take_spare(replica: Replica, bad: str, offered: RunState, trial: bool = False) -> TakeSpare:
     """Chooses among the spares that `with_loans` has offered."""
-    spare = offered.good_spare or offered.spares[0]
-    lender = next((other.id for other in offered.parked if spare in other.hosts), None)
-    return TakeSpare(replica.id, bad=bad, spare=spare, trial=trial, lender=lender)
+    spare = offered.best_spare
+    for lender in offered.parked:
+        if spare in lender.hosts:
+            return TakeSpare(replica.id, bad=bad, spare=spare, trial=trial, lender=lender.id)
+    return TakeSpare(replica.id, bad=bad, spare=spare, trial=trial)
 
 
 def next_to_replace(replica: Replica, state: RunState) -> str:
-    """Nodes that are gone come last. Without them, the replica would stop halfway to wait for its state."""
+    """Returns the missing node to replace first.
+
+    Nodes that are gone come last. Without them, the replica would stop halfway to wait for its state.
+    """
     return min(replica.suspects, key=state.is_gone)
 
 
 def _lenders(now: float, borrower: Replica, state: RunState, policy: Policy) -> list[Replica]:
     """Returns the parked replicas that can lend without a loss of work, the least complete first."""
-    others = sorted((each for each in state.parked if each.id != borrower.id), key=lambda each: -len(each.suspects))
+    others = [each for each in state.parked if each.id != borrower.id]
+    others.sort(key=lambda each: len(each.suspects), reverse=True)
     if not others or _awaits_its_state(now, borrower, state, policy):
         return []
     if not state.uses_torchft:
@@ -79,15 +88,20 @@ def _lenders(now: float, borrower: Replica, state: RunState, policy: Policy) -> 
 
 def _awaits_its_state(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
     """Returns whether the replica's nodes may hold the only copy of a state, which is whole again if they return."""
-    if replica.state in FINAL or not replica.ever_joined or not replica.missing:
+    has_trained = replica.ever_joined and replica.state not in FINAL
+    if not has_trained or not replica.missing:
         return False
     if any(map(state.is_gone, replica.missing)) or not holders.is_last_holder(replica, state):
         return False
     # All replicas of a torchft run wait for that state, whereas a separate training holds up no other.
-    has_timed_out = replica.outage is not None and now - replica.outage.first >= policy.outage_timeout
-    return not (state.uses_torchft and has_timed_out and replica.state not in RANKS_RUN)
+    if not state.uses_torchft or replica.state in RANKS_RUN:
+        return True
+    return replica.outage is None or now - replica.outage.first < policy.outage_timeout
 
 
 def _reached(replica: Replica) -> tuple[int, int]:
-    """A restart resets the sync steps, and not every program reports training steps."""
+    """Returns a key by which to compare the progress of replicas.
+
+    It has both counts, because a restart resets the sync steps, and not every program reports training steps.
+    """
     return replica.furthest or 0, replica.sync_steps

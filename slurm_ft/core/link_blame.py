@@ -18,7 +18,7 @@ from slurm_ft.core import vote_errors
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import FINAL, Replica, RunState, State
+from slurm_ft.core.state import ACTIVE, Replica, RunState
 from slurm_ft.errors import EXIT_FAILED, EXIT_TRY_AGAIN
 
 FAILURES_TO_TEST = 2
@@ -69,9 +69,11 @@ class Evidence:
 
     def host_of(self, replica: Replica, state: RunState) -> str:
         """Returns the node to blame. Each rank communicates only with the same rank of other replicas."""
+        for host in replica.hosts:
+            if host in state.bad_links:
+                return host
         rank, _ = self.error_of(replica.id)
-        known = (host for host in replica.hosts if host in state.bad_links)
-        return next(known, replica.hosts[rank // replica.ranks_per_host])
+        return replica.hosts[rank // replica.ranks_per_host]
 
 
 def on_trial(members: Collection[int], state: RunState) -> list[int]:
@@ -86,8 +88,7 @@ def retry_delay(host: str, state: RunState, min_replicas: int) -> float:
     while they are too few to train.
     """
     delay = RETRY_DELAYS.get(state.bad_links.get(host, 0), math.inf)
-    active = sum(replica.state not in FINAL | {State.PARKED} for replica in state.replicas)
-    is_needed = active < state.required_replicas(min_replicas)
+    is_needed = state.active_count < state.required_replicas(min_replicas)
     return min(delay, RETRY_DELAYS[1]) if is_needed else delay
 
 
@@ -118,13 +119,28 @@ def culprits(evidence: Evidence, state: RunState) -> list[int]:
     # With a wrong setting, the first member to notice it aborts the others, and so seems to be the only one.
     if not evidence.is_conclusive or not state.has_ever_synced:
         return []
+    if own_errors := _with_own_errors(evidence):
+        return own_errors
+    return _joining_minority(evidence, state)
+
+
+def _with_own_errors(evidence: Evidence) -> list[int]:
+    """Returns the members with an error of their own network card, if these errors explain the failure."""
+    members = evidence.members
     own_errors = [number for number, (_, error) in evidence.errors.items() if vote_errors.is_local(error)]
     others_fail_too = evidence.tests_have_failed and len(members) - len(own_errors) > 1
-    if 0 < len(own_errors) <= len(members) / 2 and not others_fail_too:
-        return sorted(own_errors)
-    # The others have committed without these, as when only the network for state transfers is down.
+    if others_fail_too or len(own_errors) > len(members) / 2:
+        return []
+    return sorted(own_errors)
+
+
+def _joining_minority(evidence: Evidence, state: RunState) -> list[int]:
+    """Returns a minority without which the others have committed, as when only the network for heals is down."""
+    if evidence.tests_have_failed:
+        return []
+    members = evidence.members
     joining = [number for number in members if not has_committed(state.replicas[number], evidence.step - 1)]
-    return joining if not evidence.tests_have_failed and len(joining) < len(members) / 2 else []
+    return joining if len(joining) < len(members) / 2 else []
 
 
 def has_committed(replica: Replica, step: int) -> bool:
@@ -141,8 +157,8 @@ def holders(evidence: Evidence, state: RunState) -> list[int]:
     ]
 
 
-def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunState, policy: Policy) -> str:
-    """Returns why the run cannot continue without these replicas, or ''.
+def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunState, policy: Policy) -> str | None:
+    """Returns why the run cannot continue without these replicas, or None if it can.
 
     It cannot if fewer than `min_replicas` would remain, or if the others would lose more than one sync step.
     """
@@ -153,10 +169,10 @@ def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunSt
     if set(holders(evidence, state)) <= set(leaving) and not can_repeat:
         return "no other replica has the training state"
     spares = [host for host in state.spares if host not in state.unhealthy and host not in state.bad_links]
-    remaining = sum(replica.state not in FINAL | {State.PARKED} for replica in others)
+    remaining = sum(replica.state in ACTIVE for replica in others)
     if remaining + min(len(spares), len(leaving)) < state.required_replicas(policy.min_replicas):
         return f"no spare node is left, and {state.describe_minimum(policy.min_replicas)}"
-    return ""
+    return None
 
 
 def savers(evidence: Evidence, state: RunState) -> list[int]:

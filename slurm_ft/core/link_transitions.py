@@ -11,6 +11,7 @@ from slurm_ft.core.timeouts import PERMANENT
 
 
 def blamed(state: RunState, hosts: Iterable[str]) -> RunState:
+    """Counts one more failure against the link of each of these nodes."""
     counts = {host: state.bad_links.get(host, 0) + 1 for host in hosts}
     return replace(state, bad_links={**state.bad_links, **counts})
 
@@ -36,10 +37,13 @@ def _injected(state: RunState, event: Event) -> RunState:
     """Remembers the fault `link`, which outlasts the ranks and the agent of its node."""
     data = event.data
     replica = state.replica_of(event)
-    if replica is None or data.get("kind") != "link" or data.get("error"):
+    has_cut_link = data.get("kind") == "link" and not data.get("error")
+    if replica is None or not has_cut_link:
         return state
-    index = (get_int(data, "rank") or 0) // replica.ranks_per_host
-    ends = dict.fromkeys(replica.hosts[index : index + 1], event.t + (get_number(data, "seconds") or PERMANENT))
+    rank = get_int(data, "rank") or 0
+    seconds = get_number(data, "seconds") or PERMANENT
+    index = rank // replica.ranks_per_host
+    ends = dict.fromkeys(replica.hosts[index : index + 1], event.t + seconds)
     return replace(state, injected_links={**state.injected_links, **ends})
 
 

@@ -37,13 +37,17 @@ class LossCurve:
         return event
 
     def _forget_earlier_training(self, event: Event) -> None:
-        """A step that halves without a restart begins another training, whose losses must not be averaged in. A
-        smaller fall is the last report of a rank that was behind."""
-        attempt, step = reported = (get_int(event.data, "attempt") or 0, get_int(event.data, "step") or 0)
-        if attempt == self._reported[0] and 2 * step <= self._reported[1]:
+        """Starts a new curve if another training has begun, whose losses must not be averaged in.
+
+        That is so if the step halves without a restart. A smaller fall is the last report of a rank that was behind.
+        """
+        attempt = get_int(event.data, "attempt") or 0
+        step = get_int(event.data, "step") or 0
+        last_attempt, last_step = self._reported
+        if attempt == last_attempt and 2 * step <= last_step:
             self.width = 1
             self.bins = {}
-        self._reported = reported
+        self._reported = (attempt, step)
 
     def _add(self, step: float | None, loss: float | None, count: int) -> None:
         if step is None or loss is None or not math.isfinite(loss):

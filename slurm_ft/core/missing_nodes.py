@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from slurm_ft.core import holders, known_errors, lending, link_blame, network_faults
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import ACTIVE, FINAL, RANKS_RUN, Replica, RunState, State
 
 
 def lacking(replica: Replica, state: RunState) -> list[str]:
@@ -31,11 +31,12 @@ def lacking(replica: Replica, state: RunState) -> list[str]:
     """
     if replica.has_finished or replica.refusal:
         return []
-    failure = replica.failure
-    has_gpu_error = failure is not None and failure.cause == known_errors.GPU and failure.attempt == replica.attempt
-    faulty = [failure.host] if failure and has_gpu_error else []
-    silent = replica.suspects if replica.outage else ()
-    unusable = {*state.removed, *state.unhealthy, *faulty, *silent}
+    unusable = {*state.removed, *state.unhealthy}
+    failure = replica.current_failure
+    if failure is not None and failure.cause == known_errors.GPU:
+        unusable.add(failure.host)
+    if replica.outage is not None:
+        unusable.update(replica.suspects)
     return [host for host in replica.hosts if host in unusable]
 
 
@@ -49,6 +50,7 @@ def must_drop_agent(now: float, replica: Replica, state: RunState, policy: Polic
 
 
 def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the ranks of a replica with an unreachable node should keep running."""
     timed_out = now >= reconnect_deadline(replica, state, policy)
     removed_by_slurm = not state.removed.isdisjoint(replica.unreachable)
     if timed_out or removed_by_slurm:
@@ -59,8 +61,9 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
     if holders.is_needed_as_donor(replica, state):
         return True  # a spare would have no peer to heal from
     # Without enough spares, stopping the ranks gains nothing.
-    reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL | {State.PARKED})
-    return len(lending.with_loans(now, replica, state, policy).spares) - reserved < len(replica.unreachable)
+    offered = lending.with_loans(now, replica, state, policy).spares
+    reserved = sum(len(other.suspects) for other in state.replicas if other.state in ACTIVE)
+    return len(offered) - reserved < len(replica.unreachable)
 
 
 def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> float:
@@ -73,18 +76,17 @@ def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> flo
 
 
 def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
-    """Returns whether the replica may wait for a missing node: indefinitely while enough other replicas remain,
-    otherwise for `outage_timeout`."""
+    """Returns whether the replica may wait for a missing node.
+
+    It may do so indefinitely while enough other replicas remain, and otherwise for `outage_timeout`.
+    """
     if not replica.suspects:
         return False
     if _is_awaited(now, replica, state, policy):
         return True
     # Parked replicas that are past their own timeout must not keep each other waiting.
-    others = [
-        other
-        for other in state.replicas
-        if other.id != replica.id and (other.state is not State.PARKED or _is_awaited(now, other, state, policy))
-    ]
+    others = [other for other in state.replicas if other.id != replica.id]
+    others = [other for other in others if other.state is not State.PARKED or _is_awaited(now, other, state, policy)]
     run_continues = any(other.state not in FINAL for other in others)
     remaining = sum(not other.is_given_up and other.state is not State.STOPPED for other in others)
     return run_continues and remaining >= state.required_replicas(policy.min_replicas)
@@ -92,14 +94,24 @@ def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> b
 
 def _is_awaited(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
     """Returns whether it is worth pausing the run for the replica's missing nodes."""
-    in_time = replica.outage is not None and now - replica.outage.first < policy.outage_timeout
     if policy.requeue and network_faults.has_bad_node(replica):  # other nodes are a better bet than a repair
         return False
-    if state.has_donor and state.bad_links.keys() >= set(replica.suspects):
-        # The links may have recovered long ago. They are tried when the loss of another replica makes that necessary.
-        in_time |= any(other.is_given_up and now - other.since < policy.outage_timeout for other in state.replicas)
+    is_recent = replica.outage is not None and now - replica.outage.first < policy.outage_timeout
+    if not is_recent and not _links_are_retried(now, replica, state, policy):
+        return False
     may_return = {host for host in (*replica.suspects, *state.lost) if not state.is_gone(host)}
-    return in_time and len(may_return) + len(state.spares) >= len(replica.suspects)
+    return len(may_return) + len(state.spares) >= len(replica.suspects)
+
+
+def _links_are_retried(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the replica lacks only nodes whose links have failed, and these are to be tried again.
+
+    The links may have recovered long ago. They are tried when the loss of another replica makes that necessary.
+    """
+    lacks_only_links = all(host in state.bad_links for host in replica.suspects)
+    if not lacks_only_links or not state.has_donor:
+        return False
+    return any(other.is_given_up and now - other.since < policy.outage_timeout for other in state.replicas)
 
 
 def is_stranded(replica: Replica, state: RunState) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.core.move_state import Method, Move
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import ACTIVE, ASSUME_PROGRESS_AFTER, FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.timeouts import heartbeat_interval
 
 REGISTER_HEARTBEATS = 5
@@ -37,6 +37,12 @@ class MoveObstacle(NamedTuple):
 
     error: str
     hint: str = "see `slurm-ft status`"
+
+
+class Wait(NamedTuple):
+    """Says that a replica cannot move yet. `what` completes "its move waits"."""
+
+    what: str
 
 
 ENDING = MoveObstacle("the training is ending")
@@ -92,7 +98,7 @@ class EndMove:
         data: dict[str, Any] = {"hosts": list(self.hosts)}
         if move := self.move:
             data |= {"id": move.id, "method": move.method, "step": move.step, "spares": list(move.spares.values())}
-            data["why"] = "; ".join(move.hosts.values())
+            data["why"] = _why(move.hosts)
         if self.obstacle:
             data |= {**self.obstacle._asdict(), "retry": self.retry, "failed": self.failed}
         return data
@@ -105,7 +111,8 @@ def unwanted(state: RunState, policy: Policy) -> dict[str, str]:
     """Maps each node that should run no ranks to the reason, the user's requests first."""
     hosts = {host: f"{host} is replaced at the user's request" for host in state.moves.requested}
     for host, why in state.moves.drained.items():
-        hosts.setdefault(host, f"Slurm drains {host}" + (f" ({why})" if why else ""))
+        detail = f" ({why})" if why else ""
+        hosts.setdefault(host, f"Slurm drains {host}{detail}")
     for host, straggler in state.slow.items():
         if policy.replace_slow and straggler.until is None:
             hosts.setdefault(host, straggler.what)
@@ -114,14 +121,13 @@ def unwanted(state: RunState, policy: Policy) -> dict[str, str]:
 
 def _free_spares(state: RunState) -> list[str]:
     """Returns the good spare nodes that no recovery is about to take."""
-    needed = sum(
-        len({*replica.suspects, *replica.unreachable}) for replica in state.replicas if replica.state not in FINAL
-    )
+    needed = sum(len(replica.missing) for replica in state.replicas if replica.state not in FINAL)
     unfit = {*state.unhealthy, *state.faulty, *state.bad_links}
     return [host for host in state.spares if host not in unfit][needed:]
 
 
 def lack_of_spares(state: RunState, hosts: Collection[str]) -> MoveObstacle | None:
+    """Returns the obstacle to replacing these nodes, or None if enough spares are free."""
     free = len(_free_spares(state))
     if free >= len(hosts):
         return None
@@ -149,6 +155,7 @@ def last_resort_spares(state: RunState) -> tuple[str, ...]:
 
 
 def _vacated_by_failed_move(state: RunState) -> list[str]:
+    """Returns the old nodes of a replica that has moved and then failed."""
     move = state.moves.current
     if move is None:
         return []
@@ -163,49 +170,68 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
     """Returns the next action, if any, and status messages for the running replicas that should move."""
     hosts = unwanted(state, policy)
     move = state.moves.current
-    requested = state.moves.requested
     if not hosts and move is None:
         return None, {}
     ending = stopping or state.training_is_finished
-    if move and (action := _advance(now, move, state, policy, ending)):
+    if move is not None:
+        if action := _advance(now, move, state, policy, ending):
+            return action, {}
+        hosts = {host: why for host, why in hosts.items() if host not in move.hosts}
+
+    action, reasons = _start_next(now, hosts, state, ending)
+    if action is not None or ending:
         return action, {}
-    owners = {host: replica for replica in state.replicas for host in replica.hosts}
-    waiting = [host for host in hosts if move is None or host not in move.hosts]
-    if gone := tuple(host for host in waiting if host in requested and host not in owners):
+    if move is not None and not move.stopped:
+        reasons[move.replica] = f"{_why(move.hosts)}; waiting for its ranks to pause"
+    running = state.running
+    return None, {number: why for number, why in reasons.items() if number in running}
+
+
+def _why(hosts: Mapping[str, str]) -> str:
+    """Joins the reasons for vacating these nodes."""
+    return "; ".join(hosts.values())
+
+
+def _start_next(
+    now: float, hosts: Mapping[str, str], state: RunState, ending: bool
+) -> tuple[StartMove | EndMove | None, dict[int, str]]:
+    """Starts a move off some of these nodes, or answers a request. Otherwise, it says why each replica stays."""
+    requested = state.moves.requested
+    owners = {host: replica.id for replica in state.replicas for host in replica.hosts}
+    if gone := tuple(host for host in hosts if host in requested and host not in owners):
         return EndMove(gone), {}  # a recovery has replaced them
+
     reasons = {}
-    for number in dict.fromkeys(owners[host].id for host in waiting if host in owners):
+    for number in dict.fromkeys(owners[host] for host in hosts if host in owners):
         replica = state.replicas[number]
-        own = {host: hosts[host] for host in waiting if host in replica.hosts}
+        own = {host: why for host, why in hosts.items() if host in replica.hosts}
         is_too_late = ending or replica.state in FINAL or _is_exiting(replica)
-        choice = ENDING if is_too_late else _plan(now, replica, own, state)
-        if isinstance(choice, StartMove):
-            return choice, {}
-        if isinstance(choice, MoveObstacle):
-            if refused := tuple(host for host in own if host in requested):
-                return EndMove(refused, obstacle=choice), {}
-            choice = f"training continues there: {choice.error}"
-        reasons[replica.id] = f"{'; '.join(own.values())}; {choice}"
-    if move and not move.stopped:
-        reasons[move.replica] = f"{'; '.join(move.hosts.values())}; waiting for its ranks to pause"
-    if ending:
-        return None, {}
-    return None, {number: why for number, why in reasons.items() if number in state.running}
+        plan = ENDING if is_too_late else _plan(now, replica, own, state)
+        if isinstance(plan, StartMove):
+            return plan, {}
+        if isinstance(plan, Wait):
+            reasons[number] = f"{_why(own)}; its move waits {plan.what}"
+        elif refused := tuple(host for host in own if host in requested):
+            return EndMove(refused, obstacle=plan), {}
+        else:
+            reasons[number] = f"{_why(own)}; training continues there: {plan.error}"
+    return None, reasons
 
 
-def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | MoveObstacle | str:
+def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | MoveObstacle | Wait:
     """Returns a move off these nodes, the reason why there can be none, or what it waits for."""
     moves = state.moves
     due = [host for host in hosts if host not in moves.failed or now >= moves.failed[host].retry_at]
     if not due:
-        return MoveObstacle(moves.failed[next(iter(hosts))].error)
+        first = next(iter(hosts))
+        return MoveObstacle(moves.failed[first].error)
     if moves.current:
-        return f"its move waits for that of replica {moves.current.replica}"
+        return Wait(f"for that of replica {moves.current.replica}")
     if replica.state not in RANKS_RUN | {State.PARKED} or replica.unreachable:
-        return "its move waits until it has recovered"
+        return Wait("until it has recovered")
     # A user's request is granted in full or not at all. Other nodes are vacated as far as the spares go.
-    required = [host for host in due if host in moves.requested] or due[:1]
-    if obstacle := lack_of_spares(state, required):
+    requested = [host for host in due if host in moves.requested]
+    if obstacle := lack_of_spares(state, requested or due[:1]):
         return obstacle
     method = _choose_method(now, replica, due, state)
     if not isinstance(method, Method):
@@ -214,31 +240,51 @@ def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunStat
     return StartMove(replica.id, {host: hosts[host] for host in vacated}, method)
 
 
-def _choose_method(now: float, replica: Replica, due: list[str], state: RunState) -> Method | MoveObstacle | str:
+def _choose_method(now: float, replica: Replica, due: list[str], state: RunState) -> Method | MoveObstacle | Wait:
     """Returns how to keep the training state during a move off the nodes `due`, or else like `_plan`."""
     moves = state.moves
     probed_attempt, supported = moves.methods.get(replica.id, (-1, ()))
     forced = any(moves.requested.get(host) for host in due)
     trains = _trains(now, replica, state)
-    may_start = trains or (forced and replica.state is State.RUNNING)
+    is_forced_early = forced and replica.state is State.RUNNING
+    may_start = trains or is_forced_early
     if probed_attempt != replica.attempt or not may_start:
-        return "its move waits until it is training"
+        return Wait("until it is training")
     if state.save or state.is_writing(replica):
-        return "its move waits for a checkpoint"
+        return Wait("for a checkpoint")
     if Method.PEERS in supported and _peer_is_recovering(replica, state):
-        return "its move waits until the other replicas are training"
+        return Wait("until the other replicas are training")
 
-    has_donors = bool(_donors(replica, state))
-    usable = [method for method in Method if method in supported and (method is not Method.PEERS or has_donors)]
     has_tried_lossless = forced and due[0] in moves.failed
-    if usable and trains and not has_tried_lossless:
-        return usable[0]
-    if replica.state is State.TRAINING and now - replica.since < REGISTER_HEARTBEATS * _heartbeat(state):
-        return "its move waits until it can save"
+    if trains and not has_tried_lossless:
+        method = _best_method(replica, supported, state)
+        if method is not None:
+            return method
+    may_yet_register = replica.state is State.TRAINING and now - replica.since < REGISTER_HEARTBEATS * _heartbeat(state)
+    if may_yet_register:
+        return Wait("until it can save")
+    if forced:
+        return Method.RESTART
     # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
     is_straggler = due[0] not in moves.requested and due[0] not in moves.drained
-    can_heal = state.uses_torchft and has_donors and not _peer_is_recovering(replica, state)
-    return Method.RESTART if forced or (is_straggler and can_heal) else CANNOT_SAVE
+    if is_straggler and _can_heal(replica, state):
+        return Method.RESTART
+    return CANNOT_SAVE
+
+
+def _best_method(replica: Replica, supported: Collection[Method], state: RunState) -> Method | None:
+    """Returns the first of the ranks' methods that can be used now, if any."""
+    for method in Method:
+        lacks_donor = method is Method.PEERS and not _donors(replica, state)
+        if method in supported and not lacks_donor:
+            return method
+    return None
+
+
+def _can_heal(replica: Replica, state: RunState) -> bool:
+    if not state.uses_torchft or not _donors(replica, state):
+        return False
+    return not _peer_is_recovering(replica, state)
 
 
 def _heartbeat(state: RunState) -> float:
@@ -246,10 +292,10 @@ def _heartbeat(state: RunState) -> float:
 
 
 def _trains(now: float, replica: Replica, state: RunState) -> bool:
-    unreported = (
-        replica.state is State.RUNNING and not state.uses_torchft and now - replica.since > ASSUME_PROGRESS_AFTER
-    )
-    return replica.state is State.TRAINING or unreported
+    """Returns whether the replica has reported progress, or has run for so long that it is assumed to have made any."""
+    if replica.state is State.RUNNING and not state.uses_torchft:
+        return now - replica.since > ASSUME_PROGRESS_AFTER
+    return replica.state is State.TRAINING
 
 
 def _is_exiting(replica: Replica) -> bool:
@@ -261,8 +307,8 @@ def _donors(replica: Replica, state: RunState) -> list[Replica]:
 
 
 def _peer_is_recovering(replica: Replica, state: RunState) -> bool:
-    """Such a peer may be fetching its state from this replica."""
-    active = sum(peer.id != replica.id and peer.state not in FINAL | {State.PARKED} for peer in state.replicas)
+    """Returns whether a peer is on its way back into the training. It may be fetching its state from this replica."""
+    active = sum(peer.id != replica.id and peer.state in ACTIVE for peer in state.replicas)
     return active > len(_donors(replica, state))
 
 
@@ -274,7 +320,8 @@ def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bo
         return _relaunch(now, move, state, ending)
     if ending or _is_exiting(replica):
         return replace(end, obstacle=ENDING)
-    if replica.attempt != move.attempt or replica.state not in RANKS_RUN or replica.unreachable:
+    same_ranks_run = replica.attempt == move.attempt and replica.state in RANKS_RUN
+    if not same_ranks_run or replica.unreachable:
         return _retry_once(end, state, f"replica {replica.id} failed during the move")
     if move.error:
         forced = any(map(state.moves.requested.get, move.hosts))
@@ -283,24 +330,34 @@ def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bo
         return replace(end, obstacle=obstacle, retry=True)
     if unwanted(state, policy).keys().isdisjoint(move.hosts):
         return replace(end, obstacle=MoveObstacle("it is no longer necessary"))
-    stop = StopRanks(replica.id, "; ".join(move.hosts.values()))
+
+    stop = StopRanks(replica.id, _why(move.hosts))
     if move.method is Method.PEERS:
         return _leave_peers(now, move, state, stop, end)
     if move.paused_at is not None or move.method in (Method.JIT, Method.RESTART):
         return stop
+    return _give_up_waiting(now, move, state, policy)
+
+
+def _give_up_waiting(now: float, move: Move, state: RunState, policy: Policy) -> EndMove | None:
+    """Calls off a move whose ranks will not secure their state. Returns None if they still may."""
+    end = EndMove(tuple(move.hosts), move)
     if move.saved_at is not None and now - move.saved_at > PUBLISH_TIMEOUT:
         return replace(end, obstacle=MoveObstacle("saved.json cannot be written", TRY_AGAIN), failed=True)
     if move.method is Method.SNAPSHOT and now - move.began > policy.save_timeout:
         return replace(end, obstacle=MoveObstacle("the ranks took no snapshot in time", TRY_AGAIN), failed=True)
-    if move.method is Method.CHECKPOINT and move.saved_at is None and state.save is None:
-        return replace(
-            end, obstacle=MoveObstacle("the controller restarted before it requested a checkpoint"), retry=True
-        )
+    awaits_checkpoint = move.method is Method.CHECKPOINT and move.saved_at is None
+    if awaits_checkpoint and state.save is None:
+        obstacle = MoveObstacle("the controller restarted before it requested a checkpoint")
+        return replace(end, obstacle=obstacle, retry=True)
     return None
 
 
 def _retry_once(end: EndMove, state: RunState, error: str) -> EndMove:
-    """The move itself may be the cause, as with a checkpoint that runs out of memory."""
+    """Ends a failed move, and retries it only the first time.
+
+    The move itself may be the cause, as with a checkpoint that runs out of memory.
+    """
     first = state.moves.failed.keys().isdisjoint(end.hosts)
     return replace(end, obstacle=MoveObstacle(error, TRY_AGAIN), retry=first, failed=True)
 
@@ -318,7 +375,9 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
         return stop
     if now - move.paused_at < COMMIT_HEARTBEATS * _heartbeat(state):
         return None
-    return stop if any(committed) else _retry_once(end, state, f"no other replica committed sync step {move.step}")
+    if any(committed):
+        return stop
+    return _retry_once(end, state, f"no other replica committed sync step {move.step}")
 
 
 def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action | None:
@@ -326,16 +385,14 @@ def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action |
     replica = state.replicas[move.replica]
     end = EndMove(tuple(move.hosts), move)
     remaining = [host for host in move.hosts if host in replica.hosts]
-    if replica.state is State.PENDING and replica.failure is None and not ending:
-        if replica.suspects and state.spares:
-            return SwapNode(replica.id, replica.suspects[0], state.good_spare or state.spares[0], planned=False)
-        free = [host for host in _free_spares(state) if host not in move.hosts]
-        return SwapNode(replica.id, remaining[0], free[0]) if remaining and free else None
-    if replica.state in (State.FAILED, State.PARKED, State.STOPPED):
-        return replace(end, obstacle=ENDING if replica.state is State.STOPPED else MoveObstacle(replica.why))
-    has_nothing_to_restore = replica.state is State.RUNNING and move.method is Method.RESTART
-    has_arrived = has_nothing_to_restore or _trains(now, replica, state) or replica.state is State.DONE
-    if not has_arrived:
+    awaits_nodes = replica.state is State.PENDING and replica.failure is None
+    if awaits_nodes and not ending:
+        return _next_swap(replica, remaining, move, state)
+    if replica.state is State.STOPPED:
+        return replace(end, obstacle=ENDING)
+    if replica.state in (State.FAILED, State.PARKED):
+        return replace(end, obstacle=MoveObstacle(replica.why))
+    if not _has_arrived(now, replica, move, state):
         return None
     if remaining:
         error = f"a spare node failed or was needed for a recovery, so the ranks restarted on {', '.join(remaining)}"
@@ -344,3 +401,20 @@ def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action |
         error = f"the ranks have moved, but their just-in-time checkpoint failed: {move.error}"
         return replace(end, obstacle=MoveObstacle(error, "`slurm-ft logs` shows the step from which they resumed"))
     return end
+
+
+def _next_swap(replica: Replica, remaining: list[str], move: Move, state: RunState) -> SwapNode | None:
+    """Replaces a node that has failed during the move, or else one of the `remaining` nodes that it vacates."""
+    if replica.suspects and state.spares:
+        return SwapNode(replica.id, replica.suspects[0], state.best_spare, planned=False)
+    free = [host for host in _free_spares(state) if host not in move.hosts]
+    if remaining and free:
+        return SwapNode(replica.id, remaining[0], free[0])
+    return None
+
+
+def _has_arrived(now: float, replica: Replica, move: Move, state: RunState) -> bool:
+    if replica.state is State.DONE:
+        return True
+    has_nothing_to_restore = replica.state is State.RUNNING and move.method is Method.RESTART
+    return has_nothing_to_restore or _trains(now, replica, state)

@@ -70,11 +70,14 @@ def save_ended(state: RunState, event: Event) -> RunState:
 
 
 def jit_ended(state: RunState, event: Event) -> RunState:
+    """Notes the result of the move's just-in-time checkpoint."""
     move = state.moves.current
     data = event.data
-    if move and (move.method, move.replica, move.attempt) == (Method.JIT, event.replica, data.get("attempt")):
-        return update_current(state, step=data.get("step"), error=str(data.get("error") or ""))
-    return state
+    if move is None or move.method is not Method.JIT:
+        return state
+    if event.replica != move.replica or data.get("attempt") != move.attempt:
+        return state
+    return update_current(state, step=data.get("step"), error=str(data.get("error") or ""))
 
 
 def spare_taken(state: RunState, event: Event) -> RunState:

@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from slurm_ft.core import known_errors, link_transitions
 from slurm_ft.core.events import Event
+from slurm_ft.core.repeated_failures import NO_SIGNATURE
 from slurm_ft.core.state import FINAL, Failure, Outage, Replica, RunState, State
 
 FAILURES_TO_TEST = 2
@@ -29,15 +30,26 @@ SIGNATURE = "no two nodes can communicate"
 def needs_test(replica: Replica, state: RunState) -> bool:
     """Returns whether the replica's failure is not to be judged before its nodes have been tested."""
     failure = replica.failure
-    can_test = state.tests_pairs and len(replica.hosts) > 1 and not replica.suspects
-    if failure is None or not can_test or state.stop or replica.state in FINAL:
+    if failure is None or not _can_test(replica, state):
         return False
     if replica.tested_failure == failure.number:
-        return failure.link and not state.bad_links.keys().isdisjoint(replica.hosts)
-    failures = max(replica.streak, replica.outage.failures if replica.outage else 0)
-    is_last_attempt = failure.attempt == replica.attempt
-    is_worth_a_test = failures >= FAILURES_TO_TEST or _was_slow(failure)
-    return is_worth_a_test and is_last_attempt and _may_be_between_nodes(failure)
+        retries_bad_node = any(host in state.bad_links for host in replica.hosts)
+        return failure.link and retries_bad_node
+    if failure.attempt != replica.attempt:
+        return False
+    return _is_worth_a_test(replica, failure) and _may_be_between_nodes(failure)
+
+
+def _can_test(replica: Replica, state: RunState) -> bool:
+    if state.stop or replica.state in FINAL:
+        return False
+    has_pair = len(replica.hosts) > 1 and not replica.suspects
+    return state.tests_pairs and has_pair
+
+
+def _is_worth_a_test(replica: Replica, failure: Failure) -> bool:
+    failures_in_outage = replica.outage.failures if replica.outage else 0
+    return max(replica.streak, failures_in_outage) >= FAILURES_TO_TEST or _was_slow(failure)
 
 
 def has_bad_node(replica: Replica) -> bool:
@@ -47,27 +59,37 @@ def has_bad_node(replica: Replica) -> bool:
 
 
 def _was_slow(failure: Failure) -> bool:
-    return failure.hung or known_errors.is_timeout({"what": failure.what, "traceback": failure.traceback})
+    return failure.hung or known_errors.is_timeout(_error_of(failure))
+
+
+def _error_of(failure: Failure) -> dict[str, str]:
+    return {"what": failure.what, "traceback": failure.traceback}
 
 
 def _may_be_between_nodes(failure: Failure) -> bool:
     if failure.link or failure.cause in (known_errors.GPU, known_errors.STORAGE):
         return False
-    return failure.hung or known_errors.is_of_collective({"what": failure.what, "traceback": failure.traceback})
+    return failure.hung or known_errors.is_of_collective(_error_of(failure))
 
 
 def _has_working_settings(replica: Replica, state: RunState) -> bool:
-    """A requeued job has the settings of the one before, whereas a new submission may have a mistake in them.
+    """Returns whether the run's network settings are known to work.
 
-    The test's event tells head/requeue.py that the ranks were stuck, and so ends a series of such jobs.
+    A requeued job has the settings of the one before, whereas a new submission may have a mistake in them. The test's
+    event tells head/requeue.py that the ranks were stuck, and so ends a series of such jobs.
     """
-    return replica.ever_joined or (state.trained and state.is_requeued and replica.tested_failure > 0)
+    if replica.ever_joined:
+        return True
+    worked_in_earlier_job = state.trained and state.is_requeued
+    return worked_in_earlier_job and replica.tested_failure > 0
 
 
 def other_nodes_may_help(replica: Replica, state: RunState) -> bool:
     """Returns whether a replica that cannot go on has a network fault of which the place is unknown."""
     failure = replica.failure
-    if failure is None or failure.cause != known_errors.NETWORK or len(replica.hosts) == 1:
+    if failure is None or len(replica.hosts) == 1:
+        return False
+    if failure.cause != known_errors.NETWORK:
         return False
     return _may_be_between_nodes(failure) and _has_working_settings(replica, state)
 
@@ -79,11 +101,7 @@ def tested(state: RunState, replica: Replica, event: Event) -> RunState:
         return state
     replica = replace(replica, tested_failure=failure.number)
     if bad := tuple(event.data.get("hosts", ())):
-        # Taking a node has counted as a restart, but no rank has started on it.
-        replica = replace(replica, restarts=tuple((t, level) for t, level in replica.restarts if t <= failure.t))
-        failure = replace(failure, what=event.data["what"], host=bad[0], rank=None, link=True, category="link")
-        replica = replica.to(State.LOST if replica.state is State.READY else replica.state, event.t, suspects=bad)
-        return _with_outage(link_transitions.blamed(state, bad), replica, failure, "", event.t)
+        return _blame_nodes(state, replica, failure, bad, event)
     if failure.link:  # nothing speaks against the node that is tried again
         state = replace(state, bad_links={host: n for host, n in state.bad_links.items() if host not in replica.hosts})
     elif event.data.get("all_fail") and _has_working_settings(replica, state):
@@ -91,14 +109,22 @@ def tested(state: RunState, replica: Replica, event: Event) -> RunState:
     return state.with_replica(replica)
 
 
+def _blame_nodes(state: RunState, replica: Replica, failure: Failure, bad: tuple[str, ...], event: Event) -> RunState:
+    """Treats the nodes that the test has found at fault as lost."""
+    # Taking a node has counted as a restart, but no rank has started on it.
+    restarts = tuple((t, level) for t, level in replica.restarts if t <= failure.t)
+    next_state = State.LOST if replica.state is State.READY else replica.state
+    replica = replica.to(next_state, event.t, suspects=bad, restarts=restarts)
+    failure = replace(failure, what=event.data["what"], host=bad[0], rank=None, link=True, category="link")
+    state = link_transitions.blamed(state, bad)
+    return _with_outage(state, replica, failure, NO_SIGNATURE, event.t)
+
+
 def _with_outage(state: RunState, replica: Replica, failure: Failure, signature: str, now: float) -> RunState:
     """Puts the failure down to the network, so that it counts neither against the program nor against its state."""
     cause = known_errors.NETWORK
-    last = state.last_failure_of(replica.id)
-    failures = tuple(
-        replace(past, signature=signature, cause=cause, resumed=None) if past is last else past
-        for past in state.failures
-    )
+    if last := state.last_failure_of(replica.id):
+        state = state.with_past_failure(last, replace(last, signature=signature, cause=cause, resumed=None))
     outage = replace(replica.outage, last=now) if replica.outage else Outage(first=failure.t, last=now)
     replica = replace(replica, failure=replace(failure, cause=cause), outage=outage)
-    return replace(state.with_replica(replica), failures=failures)
+    return state.with_replica(replica)

@@ -63,11 +63,11 @@ def mark_blamed(state: RunState, host: str, t: float) -> RunState:
 
 def notes(state: RunState, now: float) -> tuple[str, ...]:
     """Returns warnings about the nodes in use that have recently had a non-finite gradient."""
-    recent = [
-        entry.description
-        for entry in state.nonfinite.values()
-        if entry.times and now - entry.times[-1] < NOTE_SECONDS and entry.host in state.replicas[entry.replica].hosts
-    ]
+    recent = []
+    for entry in state.nonfinite.values():
+        is_recent = bool(entry.times) and now - entry.times[-1] < NOTE_SECONDS
+        if is_recent and entry.host in state.replicas[entry.replica].hosts:
+            recent.append(entry.description)
     if len(recent) > MAX_NOTES:
         recent[MAX_NOTES:] = [f"{len(recent)} nodes in all had such gradients; `slurm-ft report` lists them"]
     return tuple(recent)
@@ -75,7 +75,9 @@ def notes(state: RunState, now: float) -> tuple[str, ...]:
 
 def check(state: RunState, now: float) -> Iterator[Finding]:
     """Yields the events that replace a faulty node, or that reinstate one that was blamed wrongly."""
-    if not state.nonfinite or state.stop or state.first_done is not None or len(state.replicas) < 2:
+    is_ending = bool(state.stop) or state.first_done is not None
+    has_peers = len(state.replicas) > 1
+    if not state.nonfinite or is_ending or not has_peers:
         return
     times = {host: [t for t in entry.times if now - t < WINDOW] for host, entry in state.nonfinite.items()}
     counts = [max(len(times.get(host, ())) for host in replica.hosts) for replica in state.replicas]
@@ -83,11 +85,11 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
     for replica, count in zip(state.replicas, counts, strict=True):
         if count < REPEATS or replica.state not in RANKS_RUN:
             continue
-        # NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
-        host, *others = (host for host in replica.hosts if 2 * len(times.get(host, ())) > count)
         if former := _replaced_nodes(replica, state, now):
             yield from _reinstate(former, replica, state)
             continue
+        # NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
+        host, *others = (host for host in replica.hosts if 2 * len(times.get(host, ())) > count)
         stands_out = not others and count >= REPEATS * (1 + typical)
         if not stands_out:
             continue
@@ -118,4 +120,5 @@ def _replaced_nodes(replica: Replica, state: RunState, now: float) -> list[str]:
 def _can_replace(replica: Replica, state: RunState) -> bool:
     """Returns whether there is a spare and a peer to heal from, and no checkpoint would be interrupted."""
     has_donor = any(peer.is_donor for peer in state.replicas if peer is not replica)
-    return bool(state.good_spare) and has_donor and not replica.writing and not state.is_writing(replica)
+    is_writing = replica.writing or state.is_writing(replica)
+    return state.good_spare is not None and has_donor and not is_writing

@@ -65,11 +65,15 @@ class Preset:
 
     def problems(self) -> list[tuple[str, str]]:
         """Returns a (message, hint) pair for the first invalid field. Later checks depend on the earlier ones."""
-        problem = next(self._problems(), None) if self.is_set else None
+        if not self.is_set:
+            return []
+        problem = next(self._problems(), None)
         if problem is None:
             return []
         message, hint = problem
-        return [(f"preset `{self.name}`: {message}" if self.name else message, hint)]
+        if self.name:
+            message = f"preset `{self.name}`: {message}"
+        return [(message, hint)]
 
     def _problems(self) -> Iterator[tuple[str, str]]:
         if not self.checkpoints:
@@ -98,7 +102,8 @@ class Preset:
             yield "total_steps needs the step of each checkpoint", "add {step} to every pattern"
 
 
-def _pattern_problem(pattern: str) -> str:
+def _pattern_problem(pattern: str) -> str | None:
+    """Says what is wrong with a pattern for checkpoints, or returns None if it is valid."""
     names = PLACEHOLDER.findall(pattern)
     literal = PLACEHOLDER.sub("", pattern)
     if "://" in pattern:
@@ -113,7 +118,7 @@ def _pattern_problem(pattern: str) -> str:
         if names.count(name) > 1:
             return f"has {{{name}}} twice"
     is_specific = literal.strip("*/.") or set(names) & set(NUMBERS)
-    return "" if is_specific else "would match every file"
+    return None if is_specific else "would match every file"
 
 
 def _argument_problems(field: str, text: str, known: set[str]) -> Iterator[tuple[str, str]]:
@@ -142,11 +147,13 @@ def _regex(pattern: str) -> re.Pattern[str]:
         if not PLACEHOLDER.fullmatch(part):
             return re.escape(part)
         name = part[1:-1]
-        return f"(?P<{name}>{'[0-9]+' if name in NUMBERS else '[^/]+'})"
+        value = "[0-9]+" if name in NUMBERS else "[^/]+"
+        return f"(?P<{name}>{value})"
 
     relative = "/".join(part for part in pattern.split("/") if part not in ("", "."))
     body = "".join(map(translate, re.split(r"(\*|\{[^{}]*\})", relative)))
-    return re.compile(f"{'' if pattern.startswith('/') else '.*'}/{body}(?=/|$)")
+    parents = "" if pattern.startswith("/") else ".*"
+    return re.compile(f"{parents}/{body}(?=/|$)")
 
 
 def find_checkpoint(patterns: tuple[str, ...], path: str) -> tuple[str, dict[str, str]] | None:

@@ -45,7 +45,7 @@ class CommittedSteps:
     def add(self, first: int, last: int | None = None) -> None:
         """Adds sync step `first`, or the steps from `first` through `last`."""
         start = first
-        stop = (first if last is None else last) + 1
+        stop = first + 1 if last is None else last + 1
         if len(self._ranges) == 1 and self._ranges[0].start <= start <= self._ranges[0].stop:  # fast path
             self._ranges = [range(self._ranges[0].start, max(stop, self._ranges[0].stop))]
             return
@@ -103,7 +103,8 @@ class ReplicaProgress:
 
     @property
     def is_at_last_step(self) -> bool:
-        return (self.step or 0) + self.step_facts.get("stride", 1) >= self.step_facts.get("total_steps", math.inf)
+        next_step = (self.step or 0) + self.step_facts.get("stride", 1)
+        return next_step >= self.step_facts.get("total_steps", math.inf)
 
     @property
     def reports(self) -> bool:
@@ -143,8 +144,10 @@ class RunProgress:
         """Applies a logged event. Tolerates missing and malformed fields."""
         if event.kind is Kind.NOTE:
             self._replay_note(event)
-        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in PROGRESS_EVENTS:
-            del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
+        elif None in self.stalls and event.kind in PROGRESS_EVENTS:
+            is_of_earlier_release = "age" not in self.stalls[None].data
+            if is_of_earlier_release:  # those recorded neither the start nor the end of a stall
+                del self.stalls[None]
         if event.kind is Kind.COMMITS:
             for replicas, item in from_record(event):
                 for replica in replicas:
@@ -176,7 +179,9 @@ class RunProgress:
             case notes.Topic.AWAITED | notes.Topic.LEFT_OUT if event.replica is not None:
                 self.awaited[event.replica] = event
             case notes.Topic.WOKEN if event.replica in self.awaited:
-                self.of(event.replica).has_woken |= notes.topic(self.awaited.pop(event.replica)) is notes.Topic.LEFT_OUT
+                stall = self.awaited.pop(event.replica)
+                if notes.topic(stall) is notes.Topic.LEFT_OUT:
+                    self.of(event.replica).has_woken = True
             case notes.Topic.QUORUM_HELD:
                 self.placeholders = notes.placeholders_of(event)
             case notes.Topic.VOTES_FAILING:
@@ -206,7 +211,9 @@ class RunProgress:
 
     def is_left_behind(self, replica: Replica, state: RunState) -> bool:
         """Returns whether the peers have finished while the replica is still in its training loop."""
-        return state.training_is_finished and (self.is_left_out(replica) or results.missed_steps(replica, state) > 1)
+        if not state.training_is_finished:
+            return False
+        return self.is_left_out(replica) or results.missed_steps(replica, state) > 1
 
     def stalled_with(self, topic: notes.Topic) -> set[int]:
         """Returns the replicas whose note in `awaited` has this topic."""
@@ -219,32 +226,44 @@ class RunProgress:
         sentences = [text for text in (self.held_state, self.failed_votes) if text]
         for number, stall in self.stalls.items():
             replica = state.replica_of(stall)
-            if number is None or (replica and replica.state not in FINAL):
-                subject = "the run" if number is None else f"replica {number}"
-                sentences.append(f"{subject} is stalled: no progress for {now - occurred_at(stall):.0f} s")
+            if number is None:
+                sentences.append(_describe_stall("the run is stalled", stall, now))
+            elif replica is not None and replica.state not in FINAL:
+                sentences.append(_describe_stall(f"replica {number} is stalled", stall, now))
         for number in sorted(self.stalled_with(notes.Topic.AWAITED) & state.running.keys()):
             what, _, _ = notes.text_of(self.awaited[number]).partition(":")
-            sentences.append(f"{what}: no progress for {now - occurred_at(self.awaited[number]):.0f} s")
+            sentences.append(_describe_stall(what, self.awaited[number], now))
         return tuple(sentences)
 
     def reason(self, state: RunState, replica: Replica, decided: str) -> str:
-        """Returns the REASON column of `status`: the message from `decide`, amended if the replica is stalled or is not
-        monitored for hangs."""
-        if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
+        """Returns the REASON column of `status`.
+
+        That is the message from `decide`, amended if the replica is stalled or is not monitored for hangs.
+        """
+        is_ending = bool(state.stop) or state.ended is not None
+        is_saving = state.save is not None or replica.jit.writing
+        if is_ending or is_saving or state.is_mesh:
             return decided
         if state.roles:  # the steps are the program's, and say nothing about one replica
             return decided
         if self.is_outside_training(replica) and not replica.unreachable:
             return "its processes have finished, or are outside of as_rank(): not watched for hangs"
-        if replica.state is State.TRAINING and replica.id in self.awaited:
-            return f"it is stalled, and the others {'go on without' if self.is_left_out(replica) else 'wait for'} it"
-        if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
-            return "it is stalled"
+        if replica.state is State.TRAINING:
+            return self._reason_while_training(replica, decided)
         if replica.state is State.RUNNING and not state.uses_torchft:
-            return f"{decided}: {'watched only for idle ranks' if replica.attempt > 1 else 'not watched for hangs'}"
-        if replica.state is State.TRAINING and AFTER_TRAINING in replica.phases.values():
+            watch = "watched only for idle ranks" if replica.attempt > 1 else "not watched for hangs"
+            return f"{decided}: {watch}"
+        return decided
+
+    def _reason_while_training(self, replica: Replica, decided: str) -> str:
+        if replica.id in self.awaited:
+            response = "go on without" if self.is_left_out(replica) else "wait for"
+            return f"it is stalled, and the others {response} it"
+        if None in self.stalls or replica.id in self.stalls:
+            return "it is stalled"
+        if AFTER_TRAINING in replica.phases.values():
             return "the training has finished and the script continues: not watched for hangs"
-        if replica.state is State.TRAINING and self.of(replica.id).counted_step:
+        if self.of(replica.id).counted_step:
             return f"{decided}; counting the optimizer steps of this attempt"
         return decided
 
@@ -283,13 +302,19 @@ class RunProgress:
         entry = self.of(replica)
         entry.made_at = t
         _forget_earlier_loss(entry)
-        for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
-            if (value := read(message, name)) is not None:
-                setattr(entry, name, value)
-        if get_float(message, "loss") is not None:
-            entry.loss_step = get_int(message, "loss_step") or get_int(message, "step")
+        step = get_int(message, "step")
+        if step is not None:
+            entry.step = step
+        loss = get_float(message, "loss")
+        if loss is not None:
+            entry.loss = loss
+            entry.loss_step = get_int(message, "loss_step") or step
+        tokens = get_int(message, "tokens")
+        if tokens is not None:
+            entry.tokens = tokens
         for name in STEP_FACTS:
-            if (fact := get_int(message, name)) is not None:
+            fact = get_int(message, name)
+            if fact is not None:
                 entry.step_facts[name] = fact
         entry.unrecorded = entry.step is not None  # a program that reports no steps has nothing to sample
 
@@ -333,11 +358,18 @@ class RunProgress:
         sample = {"attempt": entry.attempt, "step": entry.step, "loss": entry.loss, "tokens": entry.tokens}
         if entry.loss_step not in (None, entry.step):
             sample["loss_step"] = entry.loss_step
-        return sample | entry.step_facts | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})
+        sample.update(entry.step_facts)
+        if age >= MIN_RECORDED_AGE:
+            sample["age"] = round(age, 3)
+        return sample
+
+
+def _describe_stall(what: str, note: Event, now: float) -> str:
+    return f"{what}: no progress for {now - occurred_at(note):.0f} s"
 
 
 def _forget_earlier_loss(entry: ReplicaProgress) -> None:
-    """A new attempt has other weights, so its steps must not be shown with the loss of the one before."""
+    """Drops the previous attempt's loss. A new attempt has other weights, so its steps must not be shown with it."""
     if entry.is_of_earlier_attempt:
         entry.is_of_earlier_attempt = False
         entry.loss = None

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from slurm_ft.core.save_interval import SaveInterval, parse_interval
+from slurm_ft.core.save_interval import parse_interval
 
 
 @dataclass(frozen=True, order=True)
@@ -128,7 +128,7 @@ TEMPORARY = Cost(LostWork.EVERYTHING, "everything that is in its pods")
 
 @dataclass(frozen=True)
 class Statement:
-    """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy.
+    """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, if any, each with a remedy.
 
     `models` is None unless it was seen. `has_own_code` is False if no user's script can have undeclared state.
     """
@@ -140,7 +140,7 @@ class Statement:
     node: Cost
     job: Cost
     causes: tuple[str, ...]
-    delay: str
+    delay: str | None
     has_own_code: bool = True
 
     @property
@@ -169,21 +169,26 @@ class Statement:
             return f"{subject} without a common process group, perhaps separate models"
         return f"{subject} one model" if self.models == 1 else f"{subject} {self.models} separate models"
 
-    def lines(self) -> list[str]:
+    def _costs(self) -> str:
         if self.rank == self.job:
-            costs = f"A failed rank, a failed node or a lost job costs {self.job.text}"
-        elif self.rank.text == self.node.text:
-            costs = f"A failed rank or node costs {self.rank.text}; a lost job costs {self.job.text}"
-        elif self.node == self.job:
-            costs = f"A failed rank costs {self.rank.text}; a failed node or a lost job costs {self.job.text}"
-        else:
-            costs = f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}"
-            costs += f"; a lost job, {self.job.text}"
-        caveat = f" {UNDECLARED}" if self.has_own_code else ""
-        where = f" The state goes to {' and '.join(self.stores)}.{caveat}" if self.stores else ""
-        summary = f"protection: {self._training()}. {costs}.{where}"
+            return f"A failed rank, a failed node or a lost job costs {self.job.text}"
+        if self.rank.text == self.node.text:
+            return f"A failed rank or node costs {self.rank.text}; a lost job costs {self.job.text}"
+        if self.node == self.job:
+            return f"A failed rank costs {self.rank.text}; a failed node or a lost job costs {self.job.text}"
+        return f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}; a lost job, {self.job.text}"
+
+    def lines(self) -> list[str]:
+        """Returns the statement as text: a summary, and then any advice."""
+        summary = f"protection: {self._training()}. {self._costs()}."
+        if self.stores:
+            summary += f" The state goes to {' and '.join(self.stores)}."
+            if self.has_own_code:
+                summary += f" {UNDECLARED}"
+        if not self.advice:
+            return [summary]
         actions = "; ".join(map(_remedy_first, self.advice))
-        return [summary, f"to improve it: {actions}"] if actions else [summary]
+        return [summary, f"to improve it: {actions}"]
 
     def to_json(self) -> dict[str, Any]:
         """Returns the data of a PROTECTION event, which the views show unchanged."""
@@ -223,14 +228,41 @@ def assess(descriptions: Collection[StateDescription], setup: Setup) -> Statemen
 
 
 def _assess(state: StateDescription, setup: Setup) -> Statement:
-    if state.skips_restore and (state.jit or state.live or state.snapshots):
+    state = _without_useless_stores(state, setup)
+    job = _checkpoint_cost(state, setup)
+    rank, node = _failure_costs(state, setup, job)
+    if state.mismatch:
+        causes: tuple[str, ...] = (state.mismatch,)
+    else:
+        advice = (_state_advice(state, setup, node), _checkpoint_advice(state, setup, job))
+        causes = tuple(each for each in advice if each is not None)
+    return Statement(
+        ranks=setup.replicas * setup.ranks,
+        models=_count_models(state, setup),
+        is_attached=state.world > 0,
+        rank=rank,
+        node=node,
+        job=job,
+        causes=causes,
+        delay=_spare_advice(state, setup),
+        has_own_code=not setup.is_titan,
+    )
+
+
+def _without_useless_stores(state: StateDescription, setup: Setup) -> StateDescription:
+    """Leaves out the stores from which no restart would resume, and says why."""
+    is_kept = state.jit or state.live or state.snapshots
+    if is_kept and state.skips_restore:
         reason = "the script does not restore its kept state"
         remedy = "call restore() on the result of keep(), at every start"
-        state = replace(state, jit=False, live=False, snapshots=False, reason=reason, remedy=remedy)
+        return replace(state, jit=False, live=False, snapshots=False, reason=reason, remedy=remedy)
     if state.jit and setup.is_jit_temporary:
-        state = replace(state, jit=False, reason="--jit-dir is on no persistent volume", remedy="omit that option")
-    job = _checkpoint_cost(state, setup)
-    # What each store would lose after a failed rank and a failed node. A restart uses the best one.
+        return replace(state, jit=False, reason="--jit-dir is on no persistent volume", remedy="omit that option")
+    return state
+
+
+def _failure_costs(state: StateDescription, setup: Setup, job: Cost) -> tuple[Cost, Cost]:
+    """Returns the costs of a failed rank and of a failed node. A restart uses the store that loses least."""
     after_rank = [job]
     after_node = [job]
     if state.jit:
@@ -241,35 +273,19 @@ def _assess(state: StateDescription, setup: Setup) -> Statement:
             after_node.append(jit)
     if state.live:
         after_rank.append(Cost(LostWork.NOTHING, "no update", "the node's memory"))
-    if state.snapshots:
-        store = (
-            "snapshots in the memory of two nodes" if _has_copies(state, setup) else "snapshots in the node's memory"
-        )
-        snapshot = Cost(LostWork.SINCE_SNAPSHOT, _snapshot_cost(state), store)
+    if state.snapshots and _has_copies(state, setup):
+        snapshot = Cost(LostWork.SINCE_SNAPSHOT, _snapshot_cost(state), "snapshots in the memory of two nodes")
         after_rank.append(snapshot)
-        if _has_copies(state, setup):
-            after_node.append(snapshot)
+        after_node.append(snapshot)
+    elif state.snapshots:
+        after_rank.append(Cost(LostWork.SINCE_SNAPSHOT, _snapshot_cost(state), "snapshots in the node's memory"))
     if _has_peers(state, setup):
         peers = Cost(LostWork.NOTHING, "no update", "the other replicas")
         if state.local_steps:
             peers = peers._replace(loss=LostWork.SINCE_SYNC, text="its replica's steps since the last sync step")
         after_rank.append(peers)
         after_node.append(peers)
-    rank = min(after_rank)
-    node = min(after_node)
-    advice = [_state_advice(state, setup, node), _checkpoint_advice(state, setup, job)]
-    causes = [state.mismatch] if state.mismatch else advice
-    return Statement(
-        ranks=setup.replicas * setup.ranks,
-        models=_count_models(state, setup),
-        is_attached=state.world > 0,
-        rank=rank,
-        node=node,
-        job=job,
-        causes=tuple(filter(None, causes)),
-        delay=_spare_advice(state, setup),
-        has_own_code=not setup.is_titan,
-    )
+    return min(after_rank), min(after_node)
 
 
 def _count_models(state: StateDescription, setup: Setup) -> int | None:
@@ -281,9 +297,12 @@ def _count_models(state: StateDescription, setup: Setup) -> int | None:
 def _snapshot_cost(state: StateDescription) -> str:
     if state.snapshot_steps == 1:
         return "at most one update"
-    interval = f"{state.snapshot_steps} steps" if state.snapshot_steps else _duration(state.snapshot_seconds)
-    limit = f" (every {interval} or sooner)" if state.snapshot_steps or state.snapshot_seconds else ""
-    return f"the steps since the last snapshot{limit}"
+    cost = "the steps since the last snapshot"
+    if state.snapshot_steps:
+        return f"{cost} (every {state.snapshot_steps} steps or sooner)"
+    if state.snapshot_seconds:
+        return f"{cost} (every {_duration(state.snapshot_seconds)} or sooner)"
+    return cost
 
 
 def _duration(seconds: int) -> str:
@@ -305,16 +324,26 @@ def _checkpoint_cost(state: StateDescription, setup: Setup) -> Cost:
         return Cost(LostWork.UNKNOWN, "everything that the script does not save and load itself")
     if state.unverified:
         return UNVERIFIED
-    requested = (parse_interval(setup.save_every) if setup.takes_requests else None) or SaveInterval()
-    intervals = [f"{requested.steps} steps" if requested.steps else setup.save_every] if any(requested) else []
+    requested = _requested_interval(setup)
     # A script that looks for its last checkpoint and takes no requests has a schedule of its own.
-    if not intervals and not state.own_checkpoints and setup.takes_requests:
+    has_own_schedule = state.own_checkpoints or not setup.takes_requests
+    if requested is None and not has_own_schedule:
         return Cost(LostWork.EVERYTHING, "everything")
     if setup.may_be_temporary:
         return UNLOCATED
-    intervals += [state.own_interval] if state.own_interval else []
+    intervals = [interval for interval in (requested, state.own_interval) if interval]
     every = f" (every {' and every '.join(dict.fromkeys(intervals))})" if intervals else ""
     return Cost(LostWork.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
+
+
+def _requested_interval(setup: Setup) -> str | None:
+    """Describes how often the controller asks the program for a checkpoint, or returns None if it does not."""
+    if not setup.takes_requests:
+        return None
+    interval = parse_interval(setup.save_every)
+    if interval is None or not any(interval):
+        return None
+    return f"{interval.steps} steps" if interval.steps else setup.save_every
 
 
 def _remedy_first(advice: str) -> str:
@@ -323,10 +352,10 @@ def _remedy_first(advice: str) -> str:
     return f"{parts[2]} ({parts[1]})" if parts else advice
 
 
-def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
-    """Explains why a failed rank or node costs updates."""
+def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str | None:
+    """Explains why a failed rank or node costs updates. Returns None if nothing would improve that."""
     if node.loss is LostWork.NOTHING:
-        return ""
+        return None
     in_memory = state.live or state.snapshots
     if state.reason:
         return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
@@ -340,13 +369,8 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
         return "a single replica has no peer to heal from (use --replicas 2)"
     if state.jit and setup.ranks > 1:
         return "no rank survives the only node (use two nodes)"
-    if state.snapshots and setup.copies > 1 and state.snapshot_steps == 1:
-        return ""
-    if state.snapshots and setup.copies > 1 and state.snapshot_seconds and not state.live:
-        remedy = "--keeper snapshot --copies 2 takes one at every step, which may slow the training"
-        return f"snapshots are spaced to cost under 0.5% of the time ({remedy})"
     if state.snapshots and setup.copies > 1:
-        return "no other rank has a copy of a rank's state (use DDP, with which a failure costs no update)"
+        return _copied_snapshot_advice(state)
     if in_memory:
         return "the keeper's memory is lost with its node (use --keeper snapshot --copies 2, on two nodes or more)"
     if state.jit:
@@ -354,32 +378,43 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str:
     return "slurm-ft does not have the training state (call slurm_ft.train.keep)"
 
 
+def _copied_snapshot_advice(state: StateDescription) -> str | None:
+    if state.snapshot_steps == 1:
+        return None
+    if state.snapshot_seconds and not state.live:
+        remedy = "--keeper snapshot --copies 2 takes one at every step, which may slow the training"
+        return f"snapshots are spaced to cost under 0.5% of the time ({remedy})"
+    return "no other rank has a copy of a rank's state (use DDP, with which a failure costs no update)"
+
+
 def describe_temporary(folder: str) -> str:
     remedy = "write to a volume, or move the working directory there with `workingDir` in --pod-template"
     return f"{folder} is on no persistent volume, so checkpoints and models there are deleted with their pod ({remedy})"
 
 
-def _checkpoint_advice(state: StateDescription, setup: Setup, job: Cost) -> str:
+def _checkpoint_advice(state: StateDescription, setup: Setup, job: Cost) -> str | None:
+    """Explains why a lost job may cost more than the steps since the last checkpoint, if there is a remedy."""
     if job == TEMPORARY:
         return describe_temporary(setup.temporary_folder)
-    if job in (UNVERIFIED, UNLOCATED):
-        return ""
-    if job.loss is LostWork.UNKNOWN and setup.is_submitit:
+    if job.loss is LostWork.EVERYTHING:
+        return "no periodic checkpoints are written (pass --save-every)"
+    if job.loss is not LostWork.UNKNOWN or job in (UNVERIFIED, UNLOCATED):
+        return None
+    if setup.is_submitit:
         remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs jobs submitit`"
         return f"slurm-ft cannot tell whether the function resumes ({remedy})"
-    if job.loss is LostWork.UNKNOWN and state.pattern:
+    if state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"
         return f"the script saves checkpoints (pass {options}: see `slurm-ft docs presets`)"
-    if job.loss is LostWork.UNKNOWN:
-        remedy = "use slurm_ft.train.on_save and last_save, with --save-every, or see `slurm-ft docs presets`"
-        return f"slurm-ft knows of no checkpoints ({remedy})"
-    return "no periodic checkpoints are written (pass --save-every)" if job.loss is LostWork.EVERYTHING else ""
+    remedy = "use slurm_ft.train.on_save and last_save, with --save-every, or see `slurm-ft docs presets`"
+    return f"slurm-ft knows of no checkpoints ({remedy})"
 
 
-def _spare_advice(state: StateDescription, setup: Setup) -> str:
+def _spare_advice(state: StateDescription, setup: Setup) -> str | None:
+    """Explains why a failed node would stop the training, if it would."""
     remaining = setup.replicas - setup.absent - 1
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
     if setup.spares or trains_on:
-        return ""
+        return None
     remedy = "no spare node is left" if setup.requested_spares else "if that wait is worth a node, add --spares 1"
     return f"without a spare node, training that loses a node can only continue in another job ({remedy})"

@@ -20,5 +20,8 @@ def to_ranges(numbers: Iterable[int]) -> str:
 @lru_cache(256)
 def from_ranges(text: str) -> tuple[int, ...]:
     """Parses a string such as `0-41,43`. Raises ValueError if it is malformed."""
-    pairs = (part.partition("-") for part in text.split(","))
-    return tuple(n for first, _, last in pairs for n in range(int(first), int(last or first) + 1))
+    numbers: list[int] = []
+    for part in text.split(","):
+        first, _, last = part.partition("-")
+        numbers.extend(range(int(first), int(last or first) + 1))
+    return tuple(numbers)

@@ -26,6 +26,8 @@ EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
 MAX_HISTORY = 500
 OUTLIER_FACTOR = 3
 """A node is blamed only if it has this many times as many failures as any other node."""
+NO_SIGNATURE = ""
+"""The signature that is stored for a failure that does not count toward a crash loop."""
 KILLED_OUTSIDE_TRAINING = "SIGKILL outside of the training"
 """The signature of a mesh's worker that was killed while it served calls, and not for lack of memory."""
 
@@ -48,10 +50,12 @@ class PastFailure:
 
 
 def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
-    """Returns a string that identifies a rank's failure: the exception type and source line, or else the signal or exit
-    code. Returns '' for a failure that does not count toward a crash loop."""
+    """Returns a string that identifies a rank's failure, or NO_SIGNATURE.
+
+    That is the exception type and source line, or else the signal or exit code.
+    """
     if data.get("injected") or data.get("refused") or ran_long:
-        return ""
+        return NO_SIGNATURE
     if data.get("hung"):
         return "hang"
     if data.get("oom"):
@@ -67,52 +71,64 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
     if data.get("behind_wrapper"):
         return "a rank died behind its wrapper"
     code = data.get("code")
-    return f"exit code {code}" if isinstance(code, int) else ""
+    return f"exit code {code}" if isinstance(code, int) else NO_SIGNATURE
 
 
-def _exception(data: Mapping[str, Any]) -> str:
-    """Returns the type and the source line of the exception that has ended a rank, or ''."""
+def _exception(data: Mapping[str, Any]) -> str | None:
+    """Returns the type and the source line of the exception that has ended a rank, if one has."""
     traceback = without_hints(str(data.get("traceback", "")))
     frames = FRAME.findall(traceback)
     if not frames:
-        return ""
+        return None
     match = EXCEPTION.match(traceback.rstrip().splitlines()[-1])
     has_crashed = data.get("signal") or "Fatal Python error" in traceback
     if has_crashed and not match:  # this is the end of a log, with an exception that the program has survived
-        return ""
+        return None
     name = match.group(1) if match else "an exception"
     places = [f"{file}:{line}" for file, line in frames if not WRAPPER.search(file)]
     return f"{name} at {places[-1]}" if places else name
 
 
-def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
-    """Describes the latest failure if it has occurred `times` times in each of a majority of `replicas`, else returns
-    ''. Earlier failures were checked when they occurred."""
-    last = failures[-1] if failures else None
-    active = set(replicas)
-    if last is None or not last.signature or not active or times <= 0:
-        return ""
+def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str | None:
+    """Describes the latest failure if it has occurred `times` times in each of a majority of `replicas`.
+
+    Otherwise it returns None. Earlier failures were checked when they occurred.
+    """
+    if not failures or times <= 0:
+        return None
+    last = failures[-1]
+    if last.signature == NO_SIGNATURE:
+        return None
     if last.signature == KILLED_OUTSIDE_TRAINING and last.step is None:
-        return ""  # nothing points to the program, or to one place in it, so only the budgets apply
-    counts = Counter(
-        record.replica for record in failures if (record.signature, record.step) == (last.signature, last.step)
-    )
+        return None  # nothing points to the program, or to one place in it, so only the budgets apply
+
+    same = (past for past in failures if past.signature == last.signature and past.step == last.step)
+    counts = Counter(past.replica for past in same)
+    active = set(replicas)
     affected = [replica for replica in active if counts[replica] >= times]
     if 2 * len(affected) <= len(active):
-        return ""
+        return None
     where = "before any reported training step" if last.step is None else f"at training step {last.step}"
     scope = f" in {len(affected)} of {len(active)} replicas" if len(active) > 1 else ""
     return f"the same failure {where} occurred {times} times{scope}: {last.signature}"
 
 
 def failing_hosts(failures: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
-    """Returns the nodes whose failures exceed `budget` and far outnumber those of any other node, which rules out a bug
-    in the program."""
-    recent = (record for record in failures if now - record.t < budget.seconds and record.cause not in TRANSIENT)
-    counts = Counter(record.host for record in recent if record.host and record.signature and not record.lacks_memory)
+    """Returns the nodes whose failures exceed `budget` and far outnumber those of any other node.
+
+    The latter rules out a bug in the program.
+    """
+    recent = (past for past in failures if now - past.t < budget.seconds)
+    counts = Counter(past.host for past in recent if _counts_against_host(past))
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)
         if count > budget.restarts and count >= OUTLIER_FACTOR * elsewhere:
             bad.add(host)
     return frozenset(bad)
+
+
+def _counts_against_host(failure: PastFailure) -> bool:
+    if failure.cause in TRANSIENT or failure.lacks_memory:
+        return False
+    return bool(failure.host) and failure.signature != NO_SIGNATURE

@@ -52,17 +52,22 @@ def _distinct(*hosts: str) -> tuple[str, ...]:
 # --- Starting --------------------------------------------------------------------------------------------------------
 
 
+def _with_restart(replica: Replica, event: Event, level: str) -> Replica:
+    """Counts the event as a restart of this level, unless the event says that it is free."""
+    if event.data.get("free"):
+        level = FREE
+    return replace(replica, restarts=(*replica.restarts, (event.t, level)))
+
+
 def _step_launched(replica: Replica, event: Event) -> Replica:
-    restarts = replica.restarts
     if replica.failure and not _took_spare_since(replica, replica.failure):  # otherwise the spare was the restart
-        restarts += ((event.t, FREE if event.data.get("free") else BY_STEP),)
+        replica = _with_restart(replica, event, BY_STEP)
     return replica.to(
         State.LAUNCHING,
         event.t,
         step=int(event.data["step"]),
         step_name=str(event.data.get("name", "")),
         pid=event.data.get("pid"),
-        restarts=restarts,
         agents={},
         addresses={},
         phases={},
@@ -95,16 +100,14 @@ def _agent_joined(replica: Replica, event: Event) -> Replica:
 
 
 def _ranks_started(replica: Replica, event: Event) -> Replica:
-    restarts = replica.restarts
     if event.data.get("rung") == IN_PLACE:  # any other restart was counted when its job step was launched
-        restarts += ((event.t, FREE if event.data.get("free") else IN_PLACE),)
+        replica = _with_restart(replica, event, IN_PLACE)
     if replica.rank_counts:  # undo the last attempt's launcher
         replica = replace(replica, ranks_per_host=replica.rank_counts[0], rank_counts=())
     return replica.to(
         State.RUNNING,
         event.t,
         attempt=int(event.data["attempt"]),
-        restarts=restarts,
         done_ranks=frozenset(),
         serving_ranks=frozenset(),
         committed=None,
@@ -153,10 +156,14 @@ def _progressed(replica: Replica, event: Event) -> Replica:
 
 
 def _rank_done(replica: Replica, event: Event) -> Replica:
-    rank = {int(event.data["rank"])}
-    serving = replica.serving_ranks | rank if event.data.get("serves") else replica.serving_ranks - rank
-    replica = replace(replica, done_ranks=replica.done_ranks | rank, serving_ranks=serving)
-    return replica.to(State.FINISHED, event.t) if len(replica.done_ranks) == replica.ranks else replica
+    rank = int(event.data["rank"])
+    serving = replica.serving_ranks - {rank}
+    if event.data.get("serves"):
+        serving |= {rank}
+    replica = replace(replica, done_ranks=replica.done_ranks | {rank}, serving_ranks=serving)
+    if len(replica.done_ranks) == replica.ranks:
+        return replica.to(State.FINISHED, event.t)
+    return replica
 
 
 def stopped_serving(replica: Replica, event: Event) -> Replica:
@@ -164,8 +171,9 @@ def stopped_serving(replica: Replica, event: Event) -> Replica:
 
     The replica is not restarted, because its workers would lack the trained model.
     """
-    has_one_exited = event.kind is Kind.RANK_DONE
-    return _rank_done(replica, event) if has_one_exited else replace(replica, serving_ranks=frozenset())
+    if event.kind is Kind.RANK_DONE:
+        return _rank_done(replica, event)
+    return replace(replica, serving_ranks=frozenset())
 
 
 def _unreachable(replica: Replica, event: Event) -> Replica:
@@ -182,14 +190,20 @@ def _reconnected(replica: Replica, event: Event) -> Replica:
 
 
 def ran_long(replica: Replica, event: Event) -> bool:
-    """Returns whether the ranks had run for long enough to count as progress, even if they reported none.
+    """Returns whether the ranks had run for long enough to count as progress, even if they reported none."""
+    if replica.state not in RANKS_RUN:
+        return False
+    seconds = event.t - replica.since
+    if _may_have_been_stuck(replica, event):
+        seconds -= LONGEST_COLLECTIVE_TIMEOUT
+    return seconds > ASSUME_PROGRESS_AFTER
 
-    Ranks that cannot reach each other also run for long, until their first collective times out.
-    """
-    may_be_stuck = replica.state is State.RUNNING and len(replica.hosts) > 1
-    may_be_timeout = known_errors.is_of_collective(event.data) and not known_errors.follows_peer_exit(event.data)
-    waited = LONGEST_COLLECTIVE_TIMEOUT if may_be_stuck and may_be_timeout else 0.0
-    return replica.state in RANKS_RUN and event.t - replica.since - waited > ASSUME_PROGRESS_AFTER
+
+def _may_have_been_stuck(replica: Replica, event: Event) -> bool:
+    """Returns whether the ranks may never have reached each other, and have run until a collective timed out."""
+    if replica.state is not State.RUNNING or len(replica.hosts) <= 1:
+        return False
+    return known_errors.is_of_collective(event.data) and not known_errors.follows_peer_exit(event.data)
 
 
 def _with_failure(replica: Replica, failure: Failure) -> Replica:
@@ -209,7 +223,8 @@ def _suspects_of_launch(replica: Replica) -> tuple[str, ...]:
     if replica.pid is None:  # the launcher has failed, not a node
         return replica.suspects
     silent = tuple(host for index, host in enumerate(replica.hosts) if index not in replica.agents)
-    if len(silent) > 1 and len(silent) == len(replica.hosts):
+    all_are_silent = len(silent) == len(replica.hosts)
+    if all_are_silent and len(silent) > 1:
         return replica.suspects or replica.untested  # one bad node keeps the whole job step from starting
     return silent
 
@@ -236,10 +251,15 @@ def _memory_short(replica: Replica, event: Event) -> Replica:
 
 
 def _agent_lost(replica: Replica, event: Event) -> Replica:
-    """Marks the node of an agent without heartbeats as suspect. An agent that has `exited` counts like the exit of
-    its job step, which is only delayed for a just-in-time checkpoint."""
-    has_failed_already = replica.state in (State.BROKEN, State.CLEARING)
-    lost = replica.to(State.LOST, event.t) if has_failed_already else _fail(replica, event, State.LOST)
+    """Marks the node of an agent without heartbeats as suspect.
+
+    An agent that has `exited` counts like the exit of its job step, which is only delayed for a just-in-time
+    checkpoint.
+    """
+    if replica.state in (State.BROKEN, State.CLEARING):  # it has failed already
+        lost = replica.to(State.LOST, event.t)
+    else:
+        lost = _fail(replica, event, State.LOST)
     suspects = lost.suspects
     deaths = lost.deaths
     if "host" in event.data:
@@ -254,8 +274,10 @@ def _agent_lost(replica: Replica, event: Event) -> Replica:
 def _one_more_lost(replica: Replica, event: Event) -> Replica:
     """Marks another node as suspect while the job step is already being stopped."""
     host = str(event.data.get("host", ""))
+    if not host or host in replica.suspects:
+        return replica
     is_last_step = replica.state is State.ENDING and replica.then is not State.PENDING
-    if not host or host in replica.suspects or is_last_step:
+    if is_last_step:
         return replica
     return replace(replica, suspects=(*replica.suspects, host))
 
@@ -271,14 +293,19 @@ def _host_unhealthy(replica: Replica, event: Event) -> Replica:
 
 
 def _launch_failed(replica: Replica, event: Event) -> Replica:
-    """Handles a job step that exited before its agents connected. If Slurm did not respond, that costs no restart
-    budget, and the launch is retried with exponential backoff."""
+    """Handles a job step that exited before its agents connected."""
     # Right after a restart, slurmctld does not know all job steps yet and refuses some launches.
     slurm_is_recovering = 0 < replica.unanswered < MAX_REFUSALS and event.data.get("code") == EXIT_LAUNCH
-    if not event.data.get("unanswered") and not slurm_is_recovering:
-        return _step_gone(replica, event)
+    if event.data.get("unanswered") or slurm_is_recovering:
+        return _retry_launch(replica, event)
+    return _step_gone(replica, event)
+
+
+def _retry_launch(replica: Replica, event: Event) -> Replica:
+    """Retries a launch that Slurm did not respond to, with exponential backoff. That costs no restart budget."""
     restarts = replica.restarts
-    if restarts and restarts[-1] in ((replica.since, BY_STEP), (replica.since, FREE)):  # counted for this launch
+    counted_for_this_launch = ((replica.since, BY_STEP), (replica.since, FREE))
+    if restarts and restarts[-1] in counted_for_this_launch:
         restarts = restarts[:-1]
     backoff = min(LAUNCH_BACKOFF * 2.0 ** min(replica.unanswered, 10), MAX_LAUNCH_BACKOFF)
     return replica.to(
@@ -294,7 +321,8 @@ def _launch_failed(replica: Replica, event: Event) -> Replica:
 
 def _step_gone(replica: Replica, event: Event) -> Replica:
     """Handles an unexpected exit of the job step. The nodes that srun reports as failed become suspects."""
-    failed = _step_gone_after_failure(_fail(replica, event, State.PENDING), event)
+    failed = _fail(replica, event, State.PENDING)
+    failed = _step_gone_after_failure(failed, event)
     named = NODE_FAILURE.findall(str(event.data.get("what", "")))
     down = (host for host in replica.hosts if host in named or host in replica.unreachable)
     return replace(failed, suspects=_distinct(*failed.suspects, *down))
@@ -335,7 +363,8 @@ def _step_ending(replica: Replica, event: Event) -> Replica:
     if replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
         replica = _with_failure(replica, Failure(t=event.t, what=why, launch=True, category="no start"))
     has_job_step = replica.pid is not None  # otherwise no STEP_EXITED will follow
-    return replica.to(State.ENDING if has_job_step else then, event.t, then=then, why=why, reason_code=reason)
+    next_state = State.ENDING if has_job_step else then
+    return replica.to(next_state, event.t, then=then, why=why, reason_code=reason)
 
 
 def _step_ended(replica: Replica, event: Event) -> Replica:
@@ -356,27 +385,36 @@ def _stranded(replica: Replica, event: Event) -> Replica:
 
 
 def _host_replaced(replica: Replica, event: Event) -> Replica:
-    """Swaps in a spare node and resets the failure streak. A planned move is no restart."""
+    """Swaps in a spare node and resets the failure streak."""
     bad = event.data["bad"]
     spare = str(event.data["spare"])
-    # If the launch fails, a borrowed node is no more suspect than the replica's own.
-    untested = () if "lender" in event.data else (spare,)
+    restarts = replica.restarts
+    if not event.data.get("planned"):  # a planned move is no restart
+        restarts += ((event.t, SPARE),)
+    untested = _without(replica.untested, bad)
+    if "lender" not in event.data:  # if the launch fails, a borrowed node is no more suspect than the replica's own
+        untested += (spare,)
+    trials = replica.trials
+    if event.data.get("trial"):
+        trials = {**trials, spare: event.t}
     return replace(
         replica,
         hosts=tuple(spare if host == bad else host for host in replica.hosts),
         suspects=_without(replica.suspects, bad),
         streak=0,
-        restarts=replica.restarts if event.data.get("planned") else (*replica.restarts, (event.t, SPARE)),
+        restarts=restarts,
         unreachable={host: t for host, t in replica.unreachable.items() if host != bad},
-        untested=(*_without(replica.untested, bad), *untested),
-        trials={**replica.trials, spare: event.t} if event.data.get("trial") else replica.trials,
+        untested=untested,
+        trials=trials,
     )
 
 
-def _unparked(replica: Replica, event: Event) -> Replica:
-    """Swaps in a spare node, and unparks the replica if no other node is missing."""
-    replaced = _host_replaced(replica, event)
-    return replaced if replaced.suspects else replaced.to(State.PENDING, event.t, why="", is_stranded=False)
+def _missing_host_replaced(replica: Replica, event: Event) -> Replica:
+    """Swaps in a spare node for a parked replica, which is launched again if no other node is missing."""
+    replica = _host_replaced(replica, event)
+    if replica.suspects:
+        return replica
+    return replica.to(State.PENDING, event.t, why="", is_stranded=False)
 
 
 # --- The table -------------------------------------------------------------------------------------------------------
@@ -406,7 +444,7 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
         Kind.PARKED: _parked,
         **_END,
     },
-    State.PARKED: {Kind.HOST_REPLACED: _unparked, Kind.STRANDED: _stranded, **_END},
+    State.PARKED: {Kind.HOST_REPLACED: _missing_host_replaced, Kind.STRANDED: _stranded, **_END},
     State.LAUNCHING: {
         **_WITH_A_STEP,
         Kind.AGENT_JOINED: _agent_joined,
@@ -467,6 +505,8 @@ _JOB_STEP_EVENTS = frozenset(
 
 def is_stale(replica: Replica, event: Event) -> bool:
     """Returns whether the event belongs to an attempt or job step other than the current one."""
-    if event.kind in _ATTEMPT_EVENTS and event.data.get("attempt", replica.attempt) != replica.attempt:
-        return True
-    return event.kind in _JOB_STEP_EVENTS and event.data.get("step", replica.step) != replica.step
+    if event.kind in _ATTEMPT_EVENTS:
+        return bool(event.data.get("attempt", replica.attempt) != replica.attempt)
+    if event.kind in _JOB_STEP_EVENTS:
+        return bool(event.data.get("step", replica.step) != replica.step)
+    return False

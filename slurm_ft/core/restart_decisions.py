@@ -19,18 +19,18 @@ from slurm_ft.core import blame, lending, missing_nodes, network_faults
 from slurm_ft.core.actions import (
     Choice,
     ClearRanks,
+    ContinueWithout,
     Delay,
     EndStep,
     GiveUpState,
     LaunchStep,
-    Park,
     StartRanks,
-    Strand,
+    WaitForNode,
 )
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import FINAL, IN_PLACE, SPARE, Replica, RunState, State
+from slurm_ft.core.state import IN_PLACE, SPARE, Replica, RunState, State
 from slurm_ft.core.timeouts import GPU_RELEASE_TIMEOUT, health_check_extension
 
 
@@ -57,7 +57,8 @@ def give_up_state(now: float, state: RunState, policy: Policy) -> GiveUpState | 
     if state.stop or state.training_is_finished:
         return None
     for replica in state.replicas:
-        if replica.state is not State.BROKEN or replica.loaded is None or replica.awaits_keepers:
+        can_be_judged = replica.state is State.BROKEN and not replica.awaits_keepers
+        if not can_be_judged or replica.loaded is None:
             continue
         if why := blame.why_give_up_state(now, replica, state, policy):
             return GiveUpState(replica.id, replica.loaded.step, why)
@@ -69,10 +70,14 @@ def due(replica: Replica, policy: Policy) -> float:
     failure = replica.failure
     if failure is None:
         return replica.since
+    failures = replica.streak
     # Progress resets the streak, but not the backoff of a known infrastructure error that keeps recurring.
-    failures = replica.outage.failures if replica.outage and failure.cause else replica.streak
+    if replica.outage and failure.cause:
+        failures = replica.outage.failures
     pause = policy.pause(failures)
-    return max(replica.since, failure.t + pause) if pause else replica.since
+    if not pause:
+        return replica.since
+    return max(replica.since, failure.t + pause)
 
 
 def _clearing_deadline(replica: Replica, policy: Policy) -> float:
@@ -111,9 +116,11 @@ def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy)
     if replica.state is not State.PENDING:
         return EndStep(replica.id, State.PENDING, what, policy.kill_grace), f"{what}; relaunching its job step"
     if cannot_restart:
-        return Park(replica.id, what), what
+        return WaitForNode(replica.id, what), what
     if remedy.level == SPARE:
-        take = lending.take_spare(replica, bad_host, lending.with_loans(now, replica, state, policy), remedy.trial)
+        assert bad_host is not None
+        offered = lending.with_loans(now, replica, state, policy)
+        take = lending.take_spare(replica, bad_host, offered, remedy.trial)
         return take, f"{what}; spare node {take.spare} replaces {bad_host}"
     return _restart_by_step(now, replica, policy, remedy, what)
 
@@ -133,8 +140,10 @@ def _has_lost_node(replica: Replica, policy: Policy) -> bool:
         return False
     if replica.failure and replica.failure.link:
         return True
+    if replica.unreachable:
+        return True
     launch_failed_in_outage = replica.outage is not None and replica.launch_failed
-    return bool(replica.unreachable) or (launch_failed_in_outage and blame.node_is_missing(replica, policy))
+    return launch_failed_in_outage and blame.node_is_missing(replica, policy)
 
 
 def _restart_in_place(now: float, replica: Replica, policy: Policy, remedy: Remedy, what: str) -> Choice:
@@ -172,10 +181,19 @@ def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) 
     shortage = "too few spare nodes are left" if state.spares else "no spare node is left"
     lack = f"{shortage}, and {missing_nodes.describe_wait(replica, state)}"
     waits = f"{replica.why}; {lack}"
-    active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)
-    if active < state.required_replicas(policy.min_replicas):
-        minimum = "min_replica_size" if state.min_replica_size > policy.min_replicas else "--min-replicas"
-        condition = f"below {minimum} " if len(state.replicas) > 1 else ""
-        return None, f"{waits}; {condition}the run pauses for up to {policy.outage_timeout:g} s"
-    is_news = not replica.is_stranded and missing_nodes.is_stranded(replica, state)
-    return Strand(replica.id, lack) if is_news else None, f"{waits}; the other replicas continue"
+    if state.active_count < state.required_replicas(policy.min_replicas):
+        return None, f"{waits}; {_describe_pause(state, policy)}"
+
+    status = f"{waits}; the other replicas continue"
+    user_knows = replica.is_stranded
+    if not user_knows and missing_nodes.is_stranded(replica, state):
+        return ContinueWithout(replica.id, lack), status
+    return None, status
+
+
+def _describe_pause(state: RunState, policy: Policy) -> str:
+    pause = f"the run pauses for up to {policy.outage_timeout:g} s"
+    if len(state.replicas) == 1:
+        return pause
+    minimum = "min_replica_size" if state.min_replica_size > policy.min_replicas else "--min-replicas"
+    return f"below {minimum} {pause}"

@@ -61,26 +61,54 @@ class Remedy:
 
 
 def choose(now: float, situation: FailureFacts, policy: Policy) -> Remedy:
+    """Returns the cheapest remedy for a failure."""
     if situation.has_spare and situation.bad_node:
         return Remedy(SPARE)
-    may_try = situation.has_spare and situation.one_node
-    if may_try and situation.repeats and not situation.excused:
+    may_try_spare = situation.has_spare and situation.one_node
+    restarts_are_pointless = situation.repeats and not situation.excused
+    if may_try_spare and restarts_are_pointless:
         return Remedy(SPARE, trial=True)
-    for level, budget in ((IN_PLACE, policy.in_place), (BY_STEP, policy.step)):
-        if not budget.restarts or (level == IN_PLACE and not situation.in_place):
-            continue
-        if situation.outage is not None and situation.outage < policy.outage_timeout:
-            return Remedy(level, f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s", free=True)
-        if situation.falls_back:
-            return Remedy(level, "falling back to an older state", free=True)
-        if situation.excused:
-            return Remedy(level, "the keepers have given their memory back", free=True)
-        count = used(now, situation.restarts, level, budget, situation.progressed)
-        if count < budget.restarts:
-            return Remedy(level, f"{count} of {budget.restarts} {'job step ' if level == BY_STEP else ''}restarts used")
-    if situation.trial_since is not None and policy.step.used(now, [situation.trial_since], situation.progressed):
-        return Remedy(GIVE_UP)
-    return Remedy(SPARE, trial=True) if may_try else Remedy(GIVE_UP)
+
+    levels = [IN_PLACE, BY_STEP] if situation.in_place else [BY_STEP]
+    for level in levels:
+        if remedy := _restart(now, level, situation, policy):
+            return remedy
+
+    if may_try_spare and not _is_on_trial(now, situation, policy):
+        return Remedy(SPARE, trial=True)
+    return Remedy(GIVE_UP)
+
+
+def _restart(now: float, level: str, situation: FailureFacts, policy: Policy) -> Remedy | None:
+    """Returns a restart of this level, or None if its budget does not allow one."""
+    budget = policy.in_place if level == IN_PLACE else policy.step
+    if not budget.restarts:
+        return None
+    if why := _why_free(situation, policy):
+        return Remedy(level, why, free=True)
+    count = used(now, situation.restarts, level, budget, situation.progressed)
+    if count >= budget.restarts:
+        return None
+    restarts = "restarts" if level == IN_PLACE else "job step restarts"
+    return Remedy(level, f"{count} of {budget.restarts} {restarts} used")
+
+
+def _why_free(situation: FailureFacts, policy: Policy) -> str | None:
+    """Returns why the restart costs no budget, or None if it does."""
+    if situation.outage is not None and situation.outage < policy.outage_timeout:
+        return f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s"
+    if situation.falls_back:
+        return "falling back to an older state"
+    if situation.excused:
+        return "the keepers have given their memory back"
+    return None
+
+
+def _is_on_trial(now: float, situation: FailureFacts, policy: Policy) -> bool:
+    """Returns whether the failing node has itself replaced a suspected node, within the budget's window."""
+    if situation.trial_since is None:
+        return False
+    return policy.step.used(now, [situation.trial_since], situation.progressed) > 0
 
 
 def used(now: float, restarts: Restarts, level: str, budget: Budget, progressed: float) -> int:

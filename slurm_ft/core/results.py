@@ -27,6 +27,7 @@ def finished_step(state: RunState) -> int:
 
 
 def has_loaded_final_model(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica has loaded the final model in place of the sync steps that it missed."""
     model = state.final_model
     return model is not None and replica.healed_steps >= max(model.sync_steps, finished_step(state) + 1)
 
@@ -35,7 +36,10 @@ def missed_steps(replica: Replica, state: RunState) -> int:
     """Returns how many of the finished replicas' sync steps the replica lacks, or 0 if it has committed none."""
     if replica.committed is None or has_loaded_final_model(replica, state):
         return 0
-    return finished_step(state) - replica.committed + is_overruled(replica, state)
+    missed = finished_step(state) - replica.committed
+    if is_overruled(replica, state):  # its own last step does not count
+        missed += 1
+    return missed
 
 
 def is_overruled(replica: Replica, state: RunState) -> bool:
@@ -51,47 +55,62 @@ def is_overruled(replica: Replica, state: RunState) -> bool:
 
 def exists(state: RunState) -> bool:
     """Returns whether the training has one of the first three results."""
+    if state.writes.final_writer or _first_has_final_weights(state):
+        return True
+    return any(replica.has_finished and replica.has_saved_weights for replica in state.replicas)
+
+
+def _first_has_final_weights(state: RunState) -> bool:
+    """Returns whether replica 0 has finished with the final weights."""
     first = state.replicas[0]
-    final_steps = max((replica.sync_steps for replica in state.replicas if replica.has_finished), default=0)
-    first_has_final_weights = first.has_finished and (
-        first.held_steps >= final_steps or has_loaded_final_model(first, state)
-    )
-    has_saved = any(replica.has_finished and replica.has_saved_weights for replica in state.replicas)
-    return bool(state.writes.final_writer) or first_has_final_weights or has_saved
+    if not first.has_finished:
+        return False
+    final_steps = max(replica.sync_steps for replica in state.replicas if replica.has_finished)
+    return first.held_steps >= final_steps or has_loaded_final_model(first, state)
 
 
-def why_missing(state: RunState) -> str:
-    """Returns why the result of a run with a finished replica is missing or incomplete, or ''."""
-    if state.writes.final_error:
-        return f"the final checkpoint is missing: {next(iter(state.writes.final_error.values()))}"
+def why_missing(state: RunState) -> str | None:
+    """Returns why the result of a run with a finished replica is missing or incomplete, or None if it is whole."""
+    if errors := list(state.writes.final_error.values()):
+        return f"the final checkpoint is missing: {errors[0]}"
     if not state.uses_torchft:
-        return ""
-    if why := _why_last_write_is_missing(state) or _why_first_has_failed(state):
+        return None
+    if why := _why_last_write_is_missing(state):
         return why
-    return "" if exists(state) or state.returns_results else NO_RESULT
+    if state.returns_results:
+        return None
+    if why := _why_first_has_failed(state):
+        return why
+    return None if exists(state) else NO_RESULT
 
 
-def _why_last_write_is_missing(state: RunState) -> str:
+def _why_last_write_is_missing(state: RunState) -> str | None:
+    """Describes a write at the end of the training that was cut short and not made up for, if there is one."""
     if state.interrupted_write:
         writer, step = state.interrupted_write
+        was_at_end = step >= finished_step(state) - 1
         another_wrote_final = any(other != writer for other in state.writes.final_writer.values())
-        if step >= finished_step(state) - 1 and not another_wrote_final:
+        if was_at_end and not another_wrote_final:
             return f"replica {writer} did not finish writing the last checkpoint"
     if state.writes.final_writer:
-        return ""
+        return None
     for replica in state.replicas:
-        if replica.id in state.late_writers and replica.state is not State.DONE and missed_steps(replica, state) > 0:
+        is_unfinished_writer = replica.id in state.late_writers and replica.state is not State.DONE
+        if is_unfinished_writer and missed_steps(replica, state) > 0:
             return f"replica {replica.id} fell behind while it wrote a checkpoint, and has not written the result"
-    return ""
+    return None
 
 
-def _why_first_has_failed(state: RunState) -> str:
-    """Under torchrun, an error in what follows the training would fail the job too."""
+def _why_first_has_failed(state: RunState) -> str | None:
+    """Describes an error of replica 0's script after the training, if any. Under torchrun it would fail the job too."""
     first = state.replicas[0]
     error = first.script_error
-    if error is None or error.sync_steps <= finished_step(state) or first.has_finished or state.returns_results:
-        return ""
-    kept = f"the final model is in {state.writes.final_path}; " if state.writes.final_path else ""
-    return (
-        f"replica 0 failed after the last step: {error.what.rstrip('.')}; {kept}correct that and submit the run again"
-    )
+    if error is None or first.has_finished:
+        return None
+    if error.sync_steps <= finished_step(state):  # it was still training
+        return None
+    parts = [f"replica 0 failed after the last step: {error.what.rstrip('.')}"]
+    if state.writes.final_path:
+        parts.append(f"the final model is in {state.writes.final_path}")
+    parts.append("correct that and submit the run again")
+    return "; ".join(parts)

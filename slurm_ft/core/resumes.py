@@ -22,28 +22,46 @@ PEER = "peer"
 
 
 def on_phase(replica: Replica, event: Event) -> Replica:
-    """Applies a phase that names the source of a state."""
-    is_load = "loads" in event.data
-    source = str(event.data["loads" if is_load else "source"])
-    step = get_int(event.data, "loads_step" if is_load else "source_step")
-    if step is None or replica.state not in RANKS_RUN:
+    """Applies a phase that names the source of a state: one that the ranks begin to load, or have resumed from."""
+    if replica.state not in RANKS_RUN:
         return replica
-    if is_load:
-        return replace(replica, loaded=LoadedState(source, step))
+    if "loads" in event.data:
+        return _begins_to_load(replica, event)
+    return _has_resumed(replica, event)
+
+
+def _begins_to_load(replica: Replica, event: Event) -> Replica:
+    step = get_int(event.data, "loads_step")
+    if step is None:
+        return replica
+    return replace(replica, loaded=LoadedState(str(event.data["loads"]), step))
+
+
+def _has_resumed(replica: Replica, event: Event) -> Replica:
+    source = event.data["source"]
+    step = get_int(event.data, "source_step")
+    if step is None:
+        return replica
     if source == PEER:  # it has replaced what the replica had loaded
         return replace(replica, loaded=None)
     has_fallen_back = source == DISK or step != replica.step_to_skip
-    return replace(replica, step_to_skip=None) if has_fallen_back else replica
+    if has_fallen_back:
+        return replace(replica, step_to_skip=None)
+    return replica
 
 
 def suspected_step(replica: Replica, failure: Event) -> int | None:
     """Returns the training step of the state that may have caused a failure, or None. `replica` is as before it."""
     if failure.kind is not Kind.RANK_FAILED or replica.loaded is None:
         return None
-    was_stopped = failure.data.get("signal") == "SIGTERM"  # a preemption may reach a rank before the controller
+    if failure.data.get("signal") == "SIGTERM":  # a preemption may reach a rank before the controller
+        return None
     has_updated_unreported = replica.state is State.TRAINING and replica.furthest is None
-    hides_the_cause = known_errors.follows_peer_exit(failure.data)  # which may be the other rank's node
-    return None if was_stopped or has_updated_unreported or hides_the_cause else replica.loaded.step
+    if has_updated_unreported:
+        return None
+    if known_errors.follows_peer_exit(failure.data):  # this hides the cause, which may be the other rank's node
+        return None
+    return replica.loaded.step
 
 
 def has_fallback(replica: Replica, loaded: LoadedState, state: RunState) -> bool:

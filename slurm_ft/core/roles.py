@@ -11,6 +11,7 @@ ACTOR_FAILED = "an actor failed: "
 
 
 def role_of(roles: Sequence[str], replica: int | None) -> str:
+    """Returns the replica's role for display, which is empty if it has none."""
     return roles[replica] if replica is not None and 0 <= replica < len(roles) else ""
 
 
@@ -20,7 +21,7 @@ def with_role(name: object, role: str) -> str:
 
 
 def replicas_of(roles: Sequence[str], role: str) -> list[int]:
-    """Raises UsageError if no replica has this role."""
+    """Returns the replicas that have this role. Raises UsageError if there is none."""
     if role not in roles:
         hint = f"its roles are {', '.join(dict.fromkeys(roles))}" if roles else "only a Monarch job has roles"
         raise UsageError(f"the run has no role `{role}`", hint)

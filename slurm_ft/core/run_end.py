@@ -22,21 +22,29 @@ FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it w
 MAX_NAMED_NODES = 4
 
 
-def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
-    """Returns why the run must end before its training does, or '' if it can continue."""
+def why_run_must_end(now: float, state: RunState, policy: Policy) -> str | None:
+    """Returns why the run must end before its training does, or None if it can continue."""
     if state.stop:
         return state.stop
-    persistent = blame.persistent_failure(now, state, policy)
-    if persistent and not network_faults.needs_test(state.replicas[state.failures[-1].replica], state):
-        return persistent
+    if persistent := blame.persistent_failure(now, state, policy):
+        last_failed = state.replicas[state.failures[-1].replica]
+        if not network_faults.needs_test(last_failed, state):
+            return persistent
+    if state.uses_torchft and state.min_replica_size > len(state.replicas):
+        return _describe_unreachable_minimum(state)
+    return _why_too_few_are_left(state, policy)
+
+
+def _why_too_few_are_left(state: RunState, policy: Policy) -> str | None:
     total = len(state.replicas)
     left = sum(not replica.is_given_up for replica in state.replicas)
-    if state.min_replica_size > total and state.uses_torchft:
-        return _describe_unreachable_minimum(state)
-    if left < total and left < state.required_replicas(policy.min_replicas):
-        why = f"only {left} of {total} replicas are left and {state.describe_minimum(policy.min_replicas)}"
-        return _final_refusal(state) or (why if total > 1 else state.replicas[0].why or why)
-    return ""
+    if left == total or left >= state.required_replicas(policy.min_replicas):
+        return None
+    if refusal := _final_refusal(state):
+        return refusal
+    if total == 1 and state.replicas[0].why:
+        return state.replicas[0].why
+    return f"only {left} of {total} replicas are left and {state.describe_minimum(policy.min_replicas)}"
 
 
 def _describe_unreachable_minimum(state: RunState) -> str:
@@ -46,15 +54,11 @@ def _describe_unreachable_minimum(state: RunState) -> str:
     )
 
 
-def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: str) -> str:
-    """Returns how to get back a replica that is out for the rest of the job, or '' if the run ends anyway."""
-    others = [other for other in state.replicas if other.id != leaving.id and not other.is_given_up]
-    left = [other for other in others if other.state is not State.PARKED]
-    are_enough = len(left) >= state.required_replicas(policy.min_replicas)
-    continues = are_enough and any(other.state not in FINAL for other in left)
+def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: str) -> str | None:
+    """Returns how to get back a replica that is out for the rest of the job, or None if the run ends anyway."""
     is_up_to_program = bool(state.roles)
-    if not continues or state.stop or state.training_is_finished or is_up_to_program:
-        return ""
+    if is_up_to_program or not _continues_without(leaving, state, policy):
+        return None
     folder = shlex.quote(run_dir)
     return (
         f"to continue at full size, save and end the run with `slurm-ft stop {folder}`, "
@@ -62,68 +66,112 @@ def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: st
     )
 
 
-def why_left_behind(now: float, replica: Replica, state: RunState, policy: Policy) -> str:
-    """Returns why the replica should be stopped now that a torchft peer has finished, or ''.
+def _continues_without(leaving: Replica, state: RunState, policy: Policy) -> bool:
+    if state.stop or state.training_is_finished:
+        return False
+    others = [other for other in state.replicas if other.id != leaving.id and not other.is_given_up]
+    left = [other for other in others if other.state is not State.PARKED]
+    are_enough = len(left) >= state.required_replicas(policy.min_replicas)
+    return are_enough and any(other.state not in FINAL for other in left)
+
+
+def why_left_behind(now: float, replica: Replica, state: RunState, policy: Policy) -> str | None:
+    """Returns why the replica should be stopped now that a torchft peer has finished, or None if it may go on.
 
     A replica that took part in the last sync step exits by itself, and a checkpoint that is being written is awaited. A
     replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
     `agent_timeout`, unless it may have to write a result or complete the writer's quorum, and enough replicas remain. A
     first attempt without a commit gets `finish_grace`. Both count from when a replica last left the training.
     """
-    if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
-        return ""
+    if not state.uses_torchft or state.first_done is None:
+        return None
+    if state.is_saving(replica):
+        return None
     if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
         return PEERS_FINISHED
 
     if holders.final_model_for(replica, state):
         limit = max(policy.outage_timeout, policy.finish_grace)
-        is_overdue = now - state.first_done >= limit
-        return f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit" if is_overdue else ""
-    if results.has_loaded_final_model(replica, state):
-        return ""
-
-    has_committed = replica.committed is not None
-    missed = results.missed_steps(replica, state)
-    is_near_end = has_committed and missed <= 1
-    has_final_weights = has_committed and missed < 1
-    # Without a final save, the script may leave its result to this replica, and need not report that as a phase.
-    may_repeat_last_step = is_near_end and (replica.id == 0 or not replica.phases) and not state.writes.final_ids
-    may_write_result = may_repeat_last_step or holders.may_finish_alone(replica, state)
-    members = sum(not state.replicas[number].has_left for number in state.running)
-    required = state.required_replicas(policy.min_replicas)
-    is_needed_by_writer = required > 1 and holders.may_join_first(replica, state)
-    if has_final_weights or ((may_write_result or is_needed_by_writer) and members >= required):
-        return ""
+        if now - state.first_done < limit:
+            return None
+        return f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit"
+    if _has_final_weights(replica, state) or _is_needed_for_result(replica, state, policy):
+        return None
 
     # Replicas may train on after the first has finished, and any of them may overtake the report of this one's commit.
     ago = now - max(state.first_done, state.last_departure)
-    message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
-    is_still_healing = replica.attempt > 1 and not is_near_end
-    # The peer's exit can overtake the report of a commit, and even that of the heal before it.
-    is_needed = replica.id == 0 and not results.exists(state)
-    may_have_committed = has_committed or replica.healed_steps > 0 or is_needed
-    if is_still_healing and (not may_have_committed or ago > 1.0 + message_delay):
-        return PEERS_FINISHED
+    return _why_overdue(ago, replica, state, policy)
 
-    # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message
-    # arrives within the agent timeout.
-    grace = policy.agent_timeout + message_delay - 1.0 if has_committed else policy.finish_grace
+
+def _has_final_weights(replica: Replica, state: RunState) -> bool:
+    if results.has_loaded_final_model(replica, state):
+        return True
+    return replica.committed is not None and results.missed_steps(replica, state) < 1
+
+
+def _is_near_end(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica has committed all of its peers' sync steps, except perhaps the last."""
+    return replica.committed is not None and results.missed_steps(replica, state) <= 1
+
+
+def _is_needed_for_result(replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the replica may have to write the result or complete the writer's quorum, and still can."""
+    required = state.required_replicas(policy.min_replicas)
+    members = sum(not state.replicas[number].has_left for number in state.running)
+    if members < required:
+        return False
+    if _may_repeat_last_step(replica, state) or holders.may_finish_alone(replica, state):
+        return True
+    return required > 1 and holders.may_join_first(replica, state)
+
+
+def _may_repeat_last_step(replica: Replica, state: RunState) -> bool:
+    # Without a final save, the script may leave its result to this replica, and need not report that as a phase.
+    if state.writes.final_ids:
+        return False
+    may_be_writer = replica.id == 0 or not replica.phases
+    return may_be_writer and _is_near_end(replica, state)
+
+
+def _why_overdue(ago: float, replica: Replica, state: RunState, policy: Policy) -> str | None:
+    """Returns why to stop a replica that has not caught up `ago` seconds after its last peer left, or None to wait."""
+    message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
+    is_still_healing = replica.attempt > 1 and not _is_near_end(replica, state)
+    if is_still_healing:
+        report_is_overdue = ago > 1.0 + message_delay
+        if report_is_overdue or not _may_have_committed(replica, state):
+            return PEERS_FINISHED
+
+    grace = policy.finish_grace
+    if replica.committed is not None:
+        # A replica that missed the last sync step would wait forever for another. If it did take part, its commit
+        # message arrives within the agent timeout.
+        grace = policy.agent_timeout + message_delay - 1.0
     if ago < grace:
-        return ""
+        return None
     why = f"{PEERS_FINISHED} {grace:g} s ago"
     if replica.id == 0 and state.writes.final_writer:
         why += "; warning: if the script has more to do in replica 0 after its final save, that has not run"
     return why
 
 
+def _may_have_committed(replica: Replica, state: RunState) -> bool:
+    """Returns whether to allow for a commit that the replica has made, but not reported yet."""
+    if replica.committed is not None or replica.healed_steps > 0:
+        return True
+    # The peer's exit can overtake the report of a commit, and even that of the heal before it.
+    return replica.id == 0 and not results.exists(state)
+
+
 def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a run whose replicas are all in a final state."""
     done = [replica for replica in state.replicas if replica.state is State.DONE]
-    if done and (missing := results.why_missing(state)):
-        code = state.stop_code if state.stop else EXIT_FAILED
-        return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
-    if len(done) == len(state.replicas) or (done and state.uses_torchft):
-        return EndRun(EXIT_DONE, _describe_finished(state, done))
+    if done:
+        if missing := results.why_missing(state):
+            code = state.stop_code if state.stop else EXIT_FAILED
+            return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
+        if state.uses_torchft or len(done) == len(state.replicas):
+            return EndRun(EXIT_DONE, _describe_finished(state, done))
     all_refused = all(replica.refusal for replica in state.replicas)  # then a requeued job would have nothing to do
     if state.stop and not all_refused:
         return EndRun(state.stop_code, state.stop, state.stop_reason)
@@ -151,30 +199,42 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     if persistent:
         is_infrastructure = bool(state.failures[-1].cause)
         return EndRun(EXIT_FAILED if is_infrastructure else EXIT_PERMANENT, persistent)
+    return _verdict_on_given_up(state)
 
+
+def _verdict_on_given_up(state: RunState) -> EndRun:
+    """Judges a run that has failed without a known cause by the replicas that were given up."""
     failed = [replica for replica in state.replicas if replica.is_given_up]
     if not failed:
-        why = next((replica.why for replica in state.replicas if replica.why), "not all replicas finished")
-        return EndRun(EXIT_FAILED, why)
+        reasons = [replica.why for replica in state.replicas if replica.why]
+        return EndRun(EXIT_FAILED, reasons[0] if reasons else "not all replicas finished")
     if any(map(_rules_out_crash_loop, failed)):
-        why = f"{len(failed)} of {len(state.replicas)} replicas failed"
-        return EndRun(EXIT_FAILED, why if len(state.replicas) > 1 else failed[0].why or why)
+        if len(state.replicas) == 1 and failed[0].why:
+            return EndRun(EXIT_FAILED, failed[0].why)
+        return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
     if all(replica.launch_failed for replica in failed):
         return EndRun(EXIT_LAUNCH, "no job step could be launched")
     return EndRun(EXIT_PERMANENT, "crash loop: the program kept failing without making progress")
 
 
 def _rules_out_crash_loop(replica: Replica) -> bool:
-    has_known_cause = replica.outage or replica.refusal or (replica.failure and replica.failure.cause)
-    return replica.ever_joined or bool(has_known_cause)
+    """Returns whether the replica has made progress, or has failed for a known reason."""
+    if replica.ever_joined or replica.outage or replica.refusal:
+        return True
+    return replica.failure is not None and bool(replica.failure.cause)
 
 
 def _nodes_to_blame(state: RunState, policy: Policy, decisive: int | None) -> list[str]:
     """Returns the nodes that the replicas lack, if that is why the run ends. The program's own failures return none."""
-    lacking = {replica.id: hosts for replica in state.replicas if (hosts := missing_nodes.lacking(replica, state))}
+    if _check_fails_everywhere(state):
+        return []
+    lacking = {}
+    for replica in state.replicas:
+        if hosts := missing_nodes.lacking(replica, state):
+            lacking[replica.id] = hosts
     # Survivors that wait for a quorum may fail in any way, which says nothing about the program.
     leaves_too_few = len(state.replicas) - len(lacking) < state.required_replicas(policy.min_replicas)
-    if _check_fails_everywhere(state) or not (leaves_too_few or decisive in lacking):
+    if not leaves_too_few and decisive not in lacking:
         return []
     return [host for hosts in lacking.values() for host in hosts]
 
@@ -182,7 +242,9 @@ def _nodes_to_blame(state: RunState, policy: Policy, decisive: int | None) -> li
 def _check_fails_everywhere(state: RunState) -> bool:
     """Returns whether none of a new run's several nodes has passed the health check, which is then at fault itself."""
     has_passed = state.trained or any(replica.addresses for replica in state.replicas)
-    return bool(state.unhealthy) and not has_passed and sum(len(replica.hosts) for replica in state.replicas) > 1
+    if has_passed or not state.unhealthy:
+        return False
+    return sum(len(replica.hosts) for replica in state.replicas) > 1
 
 
 def _names(hosts: Sequence[str]) -> str:
@@ -195,11 +257,15 @@ def _given_up_last(state: RunState) -> int | None:
     return max(failures, key=lambda number: (failures[number], number), default=None)
 
 
-def _final_refusal(state: RunState) -> str:
-    """Returns the refusal of the replica that was given up last, or '' if that one failed for another reason."""
+def _final_refusal(state: RunState) -> str | None:
+    """Returns the refusal of the replica that was given up last, or None if that one failed for another reason."""
     number = _given_up_last(state)
-    refusal = "" if number is None else state.replicas[number].refusal
-    return f"replica {number} {refusal}" if refusal and len(state.replicas) > 1 else refusal
+    if number is None:
+        return None
+    refusal = state.replicas[number].refusal
+    if refusal and len(state.replicas) > 1:
+        return f"replica {number} {refusal}"
+    return refusal
 
 
 def _describe_finished(state: RunState, done: list[Replica]) -> str:
@@ -213,7 +279,14 @@ def _describe_finished(state: RunState, done: list[Replica]) -> str:
     for replica in done:
         if replica.repeated_steps and replica not in behind:
             why += f"; {holders.describe_repetition(replica.id, 'has trained', replica.repeated_steps)}"
-    may_have_own_files = (state.final_model or not state.writes.final_writer) and not results.why_missing(state)
-    if state.uses_torchft and may_have_own_files and state.replicas[0].state is not State.DONE:
+    if _may_lack_files_of_first(state):
         why += f"; {FIRST_UNFINISHED}"
     return why
+
+
+def _may_lack_files_of_first(state: RunState) -> bool:
+    """Returns whether a run with a result may lack the files that the script writes only in replica 0."""
+    if not state.uses_torchft or state.replicas[0].state is State.DONE:
+        return False
+    may_have_own_files = state.final_model is not None or not state.writes.final_writer
+    return may_have_own_files and results.why_missing(state) is None

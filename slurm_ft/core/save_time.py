@@ -16,14 +16,16 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from itertools import islice
+from typing import NamedTuple
 
 from slurm_ft.core.checkpoints import SHARED, Index
 from slurm_ft.core.phases import STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress
+from slurm_ft.core.saves import PendingSave
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import RANKS_RUN, RunState, State
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
-from slurm_ft.core.timeouts import HANG_AFTER
+from slurm_ft.core.timeouts import hang_timeout_or_default
 from slurm_ft.util.statistics import median_low
 
 STEPS = 4
@@ -32,6 +34,15 @@ WRITES = 3
 """Write times until it ends: a periodic checkpoint in progress, the requested one, and a margin."""
 RECENT_WRITES = 3
 MIN_SAMPLES = 5
+
+
+class _Limits(NamedTuple):
+    """The seconds that a replica may take for what it is doing."""
+
+    step: float  # the usual time of a training step, or 0 if it is unknown
+    stall: float  # the longest time between two steps
+    first_step: float  # this may include compilation
+    write: float
 
 
 class _Changes:
@@ -56,11 +67,15 @@ class _Changes:
         """The usual time between changes in the slowest replica, or 0. A replica's first intervals may include startup
         and compilation, so they count only while no replica has more."""
         samples = [times.steps for times in self.times.values() if times.steps]
-        return max(map(median_low, [steps for steps in samples if len(steps) >= MIN_SAMPLES] or samples), default=0.0)
+        reliable = [steps for steps in samples if len(steps) >= MIN_SAMPLES]
+        return max(map(median_low, reliable or samples), default=0.0)
 
 
 class SaveTime:
-    """`syncs_early` means that the program saves without waiting for its next sync step. Times are Unix times."""
+    """Estimates the time that a checkpoint takes from the run's steps and earlier writes. Times are Unix times.
+
+    `syncs_early` means that the program saves without waiting for its next sync step.
+    """
 
     def __init__(self, policy: Policy, index: Index, syncs_early: bool) -> None:
         self._policy = policy
@@ -113,39 +128,71 @@ class SaveTime:
     def deadline(self, state: RunState, now: float) -> float:
         """Returns until when the progress so far justifies waiting for the open request."""
         save = state.save
-        policy = self._policy
         assert save is not None
-        longest_write = self.write_timeout
+        limits = self._limits(state)
         deadlines = [save.began + self.seconds]
-        deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
+        deadlines += [write.t + limits.write for write in state.writes.active(state.running)]
         for number in state.awaited_snapshots:
             deadlines.append(save.answered_at + self.seconds)
-            if not STEPLESS_PHASES.isdisjoint(state.replicas[number].phases.values()):
-                deadlines.append(save.began + longest_write)
-        step_seconds = self._steps.seconds
-        stall = max(policy.save_within, STEPS * step_seconds)
-        if state.uses_torchft or not step_seconds:  # a sync step may be waiting for a transfer or a hung peer
-            stall += policy.hang_after or HANG_AFTER
+            if _takes_no_steps(state.replicas[number]):
+                deadlines.append(save.began + limits.write)
+
         responders = {number for number, _ in save.ranks}
-        # A replica in its first step may hold state from the keeper, so it is waited for unless a peer can save.
-        peer_saves = state.uses_torchft and any(replica.state is State.TRAINING for replica in state.replicas)
-        awaited = {State.TRAINING} if peer_saves else RANKS_RUN
-        for number in responders | {number for number, _ in save.signalled}:
-            replica = state.replicas[number]
-            times = self._steps.times.get(number)
-            if replica.state not in awaited or not save.asked(number, replica.attempt):
-                continue
-            if replica.state is State.RUNNING:  # in its first step, which may include compilation
-                moved_at = max(save.began, times.moved_at if times else 0.0)
-                first_step = max(stall, policy.save_within + (policy.hang_after or HANG_AFTER))
-                if number in responders:
-                    deadlines.append(min(moved_at + first_step, save.began + policy.save_timeout))
-            elif not STEPLESS_PHASES.isdisjoint(replica.phases.values()):  # evaluating, restoring or saving
-                deadlines.append(save.began + longest_write)
-            elif times and number in responders:  # worth waiting for as long as it takes steps
-                deadlines.append(min(times.moved_at + stall, save.began + policy.save_timeout))
-            elif times and save.began - stall < times.moved_at < now - 2 * step_seconds:
-                # Ranks that only got a signal report nothing. If their steps pause after it, they are writing.
-                deadlines.append(save.began + longest_write)
+        for replica in _awaited_replicas(state, save):
+            if replica.id in responders:
+                deadline = self._deadline_of_responder(replica, save, limits)
+            else:
+                deadline = self._deadline_after_signal(replica, save, limits, now)
+            if deadline is not None:
+                deadlines.append(deadline)
         # Extend a little at a time, so that the wait ends soon after the progress does.
-        return min(max(deadlines), now + policy.save_within)
+        return min(max(deadlines), now + self._policy.save_within)
+
+    def _limits(self, state: RunState) -> _Limits:
+        policy = self._policy
+        hang_after = hang_timeout_or_default(policy)
+        step = self._steps.seconds
+        stall = max(policy.save_within, STEPS * step)
+        if state.uses_torchft or not step:  # a sync step may be waiting for a transfer or a hung peer
+            stall += hang_after
+        first_step = max(stall, policy.save_within + hang_after)
+        return _Limits(step=step, stall=stall, first_step=first_step, write=self.write_timeout)
+
+    def _deadline_of_responder(self, replica: Replica, save: PendingSave, limits: _Limits) -> float | None:
+        """Returns until when to wait for a replica whose ranks will answer the request, if it earns more time."""
+        times = self._steps.times.get(replica.id)
+        latest = save.began + self._policy.save_timeout
+        if replica.state is State.RUNNING:
+            moved_at = max(save.began, times.moved_at if times else 0.0)
+            return min(moved_at + limits.first_step, latest)
+        if _takes_no_steps(replica):
+            return save.began + limits.write
+        if times is None:
+            return None
+        return min(times.moved_at + limits.stall, latest)  # it is worth waiting for as long as it takes steps
+
+    def _deadline_after_signal(self, replica: Replica, save: PendingSave, limits: _Limits, now: float) -> float | None:
+        """Like `_deadline_of_responder`, for ranks that only got a signal, and so report nothing."""
+        if replica.state is State.RUNNING:
+            return None
+        times = self._steps.times.get(replica.id)
+        # If their steps pause after the signal, they are writing.
+        has_paused = times is not None and save.began - limits.stall < times.moved_at < now - 2 * limits.step
+        if has_paused or _takes_no_steps(replica):
+            return save.began + limits.write
+        return None
+
+
+def _takes_no_steps(replica: Replica) -> bool:
+    """Returns whether the replica is evaluating, restoring or saving."""
+    return not STEPLESS_PHASES.isdisjoint(replica.phases.values())
+
+
+def _awaited_replicas(state: RunState, save: PendingSave) -> list[Replica]:
+    """Returns the running replicas whose ranks have the request or its signal, and may still save."""
+    # A replica in its first step may hold state from the keeper, so it is waited for unless a peer can save.
+    peer_saves = state.uses_torchft and any(replica.state is State.TRAINING for replica in state.replicas)
+    states = {State.TRAINING} if peer_saves else RANKS_RUN
+    numbers = {number for number, _ in save.ranks | save.signalled}
+    replicas = (state.replicas[number] for number in numbers)
+    return [replica for replica in replicas if replica.state in states and save.asked(replica.id, replica.attempt)]

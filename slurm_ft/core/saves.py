@@ -69,10 +69,14 @@ class PendingSave:
 
     @property
     def pause_id(self) -> str:
-        """Differs from `id`, for which the ranks of a planned move may have paused already."""
+        """The ID of the pause before a stop.
+
+        It differs from `id`, for which the ranks of a planned move may have paused already.
+        """
         return f"{self.id}-{STOP}"
 
     def asked(self, replica: int, attempt: int) -> bool:
+        """Returns whether this attempt of the replica has received the request."""
         return self.attempts.get(replica) == attempt
 
     def parts_of(self, replica: int) -> list[Part]:
@@ -130,41 +134,55 @@ def observe(save: PendingSave, event: Event) -> PendingSave:
     """Applies a response from an agent or a rank, or an extension. Ignores those of other requests."""
     data = event.data
     replica = event.replica
-    if event.kind is Kind.SAVE_EXTENDED and data.get("id") == save.id:
+    if data.get("id") != save.id:
+        return save
+    if event.kind is Kind.SAVE_EXTENDED:
         return replace(save, due=event.t + float(data["within"]))
-    if replica is None or data.get("id") != save.id or not save.asked(replica, int(data.get("attempt", -1))):
+    if replica is None or not save.asked(replica, int(data.get("attempt", -1))):
         return save
     if event.kind is Kind.SAVE_ASKED:
-        answered = {responder for responder, _ in save.answers}
-        able = {(replica, int(rank)) for rank in data.get("able", ())} - answered
-        signalled = {(replica, int(rank)) for rank in data.get("signalled", ())}
-        hosts = save.hosts - {(replica, int(data["index"]))}
-        # Nothing says when a signaled script has saved, so it must not be paused.
-        owes_snapshot = data.get("snapshots") and not signalled and hosts != save.hosts
-        snapshots = save.snapshots | {replica} if owes_snapshot else save.snapshots
-        ranks = save.ranks | able
-        return replace(save, hosts=hosts, ranks=ranks, signalled=save.signalled | signalled, snapshots=snapshots)
+        return _agent_responded(save, replica, event)
     if event.kind is Kind.SAVE_PAUSED:
-        error = save.snapshot_error or str(data.get("error", ""))
-        return replace(save, snapshots=save.snapshots - {replica}, snapshot_error=error)
-    responder = (replica, int(data["rank"]))
+        first_error = save.snapshot_error or str(data.get("error", ""))
+        return replace(save, snapshots=save.snapshots - {replica}, snapshot_error=first_error)
+    return _rank_responded(save, replica, event)
+
+
+def _agent_responded(save: PendingSave, replica: int, event: Event) -> PendingSave:
+    """Stops waiting for an agent, and waits for the ranks that it lists instead."""
+    data = event.data
+    host = (replica, int(data["index"]))
+    answered = {responder for responder, _ in save.answers}
+    able = {(replica, int(rank)) for rank in data.get("able", ())} - answered
+    signalled = {(replica, int(rank)) for rank in data.get("signalled", ())}
+    # Nothing says when a signaled script has saved, so it must not be paused.
+    may_pause = data.get("snapshots") and not signalled
+    is_first_response = host in save.hosts
+    if may_pause and is_first_response:
+        save = replace(save, snapshots=save.snapshots | {replica})
+    return replace(save, hosts=save.hosts - {host}, ranks=save.ranks | able, signalled=save.signalled | signalled)
+
+
+def _rank_responded(save: PendingSave, replica: int, event: Event) -> PendingSave:
+    responder = (replica, int(event.data["rank"]))
     if any(responder == known for known, _ in save.answers):
         return save
-    answers = (*save.answers, (responder, Part.of(data)))
+    answers = (*save.answers, (responder, Part.of(event.data)))
     return replace(save, ranks=save.ranks - {responder}, answers=answers, answered_at=event.t)
 
 
 def waits_for(save: PendingSave, running: Mapping[int, int], now: float, stopping: bool) -> frozenset[Responder]:
-    """Returns the agents and ranks to keep waiting for; none after the timeout. `running` maps the running replicas to
-    their attempts; other replicas are not waited for."""
+    """Returns the agents and ranks to keep waiting for, which are none after the timeout.
+
+    `running` maps the running replicas to their attempts. Other replicas are not waited for.
+    """
     if now >= save.due:
         return frozenset()
-    pending = save.hosts | save.ranks | (save.signalled if stopping else frozenset())
-    return frozenset(
-        responder
-        for responder in pending
-        if responder[0] in running and save.asked(responder[0], running[responder[0]])
-    )
+    pending = save.hosts | save.ranks
+    if stopping:
+        pending |= save.signalled
+    asked = {replica for replica, attempt in running.items() if save.asked(replica, attempt)}
+    return frozenset((replica, index) for replica, index in pending if replica in asked)
 
 
 def has_lost_writer(save: PendingSave, holders: Collection[int]) -> bool:
@@ -195,7 +213,8 @@ def outcome(save: PendingSave, collective: bool) -> SaveResult:
         return _unanswered(save)
     completions = _completions(save)
     written = {r: _step_and_path(save, r) for r in save.attempts if completions[r] is Completion.COMPLETE}
-    by_whom = f"written by replica{'s' if len(written) > 1 else ''} {', '.join(map(str, written))}"
+    subject = "replicas" if len(written) > 1 else "replica"
+    by_whom = f"written by {subject} {', '.join(map(str, written))}"
     if collective and written:
         step, path = max(written.values(), key=lambda checkpoint: checkpoint[0])
         return SaveResult(True, by_whom, step, path)
@@ -217,7 +236,8 @@ def _unanswered(save: PendingSave) -> SaveResult:
 
 def _step_and_path(save: PendingSave, replica: int) -> tuple[int, str]:
     parts = save.parts_of(replica)
-    return parts[0].step, next((part.path for part in parts if part.path), "")
+    paths = [part.path for part in parts if part.path]
+    return parts[0].step, paths[0] if paths else ""
 
 
 def _why_incomplete(save: PendingSave, completions: Mapping[int, Completion], collective: bool) -> str:
@@ -229,11 +249,17 @@ def _why_incomplete(save: PendingSave, completions: Mapping[int, Completion], co
     missing = [r for r in sorted(needed) if completions.get(r) not in (Completion.COMPLETE, Completion.LEFT_TO_OTHERS)]
     if not missing:
         return "no replica wrote a checkpoint"
-    began_to_write = (r for r in missing if any(part.wrote for part in save.parts_of(r)))
-    replica = next(began_to_write, missing[0])
-    steps = [part.step for part in save.parts_of(replica)]
+    for replica in missing:
+        began_to_write = any(part.wrote for part in save.parts_of(replica))
+        if began_to_write:
+            return _why_replica_is_missing(save, replica, completions)
+    return _why_replica_is_missing(save, missing[0], completions)
+
+
+def _why_replica_is_missing(save: PendingSave, replica: int, completions: Mapping[int, Completion]) -> str:
     if replica not in save.attempts:
         return f"replica {replica} was not running when the checkpoint was requested"
+    steps = [part.step for part in save.parts_of(replica)]
     if completions[replica] is Completion.MIXED_STEPS:
         return f"the ranks of replica {replica} saved different training steps, from {min(steps)} to {max(steps)}"
     if not save.awaits(replica):

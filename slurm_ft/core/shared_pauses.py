@@ -51,7 +51,7 @@ class SharedPauses:
         self._timelines.pop(replica, None)
 
     def observe(self, replica: int, count: int, waits: bool, now: float) -> None:
-        """Takes a replica's progress counter, and whether all its ranks wait for their peers."""
+        """Records a replica's progress counter, and whether all its ranks wait for their peers."""
         timeline = self._timelines.get(replica)
         if timeline is None:  # it cannot tell what has happened before
             timeline = self._timelines[replica] = _Timeline(count, Span(-math.inf, now))
@@ -63,7 +63,7 @@ class SharedPauses:
             timeline.current = Span(timeline.current.began, now)
 
     def collective_timed_out(self, seconds: float, now: float) -> None:
-        """Takes a wait in a collective between replicas, which has looked like a pause until now."""
+        """Records a wait in a collective between replicas, which has looked like a pause until now."""
         self._collective = Span(now - seconds, now)
 
     def shared(self, stalled_since: Mapping[int, float], state: RunState) -> dict[int, float]:

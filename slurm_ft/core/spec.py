@@ -11,7 +11,7 @@ import difflib
 import functools
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, get_type_hints
 
@@ -36,10 +36,19 @@ Problem = tuple[str, str]
 """An error message and a hint."""
 T = TypeVar("T")
 
+_POSITIVE_TIMEOUTS = (
+    "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace", "orphan_timeout",
+    "save_timeout", "transfer_timeout", "staging_timeout", "keeper_timeout", "on_event_timeout", "jit_timeout",
+)  # fmt: skip
+_DERIVED_TIMEOUTS = ("connect_timeout", "collective_timeout", "manager_timeout", "quorum_timeout", "startup_timeout")
+"""The timeouts for which 0 selects a default that is derived from the others."""
 
-def _failed_checks(*checks: tuple[object, str, str]) -> list[Problem]:
-    """Returns (message, hint) for each (failed, message, hint) whose first item is true."""
-    return [(message, hint) for invalid, message, hint in checks if invalid]
+POSITIVE_TIME = "give a time in seconds above 0"
+TIME_OR_OFF = "a time in seconds, or 0 to turn it off"
+
+
+def _one_of(choices: Iterable[str]) -> str:
+    return f"one of {', '.join(choices)}"
 
 
 @dataclass(frozen=True)
@@ -81,35 +90,45 @@ class HostSpec:
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""
+        return list(self._problems())
+
+    def _problems(self) -> Iterator[Problem]:
         try:
             parse_cpus(f"{self.gpu_cpus} {self.rank_cpus}")
-            cpu_error = ""
         except ValueError as error:
-            cpu_error = str(error)
-        invalid = next((arg for arg in self.srun_args if not arg.startswith("-")), None)
-        return _failed_checks(
-            (cpu_error, f"--gpu-cpus: {cpu_error}", "list the CPUs of each GPU in order, such as `0-7,64-71 8-15`"),
-            (invalid is not None, f"srun_args contains `{invalid}`", "join option and value, as in --gpu-bind=none"),
-            (self.stage and self.stage[0] not in "/~$", f"--stage is `{self.stage}`", "use an absolute path"),
-            (self.spare_check < 0, f"spare_check is {self.spare_check:g}", "a time in seconds, or 0 to turn it off"),
-            (self.bad_nodes not in BAD_NODES, f"bad_nodes is `{self.bad_nodes}`", f"one of {', '.join(BAD_NODES)}"),
-            (not 0 <= self.bad_nodes_for < math.inf, f"bad_nodes_for is {self.bad_nodes_for:g}", "a time, such as 7d"),
-            (self.container_runtime not in ("", *CONTAINER_RUNTIMES),
-             f"--container-runtime is `{self.container_runtime}`", f"one of {', '.join(CONTAINER_RUNTIMES)}"),
-        )  # fmt: skip
+            yield f"--gpu-cpus: {error}", "list the CPUs of each GPU in order, such as `0-7,64-71 8-15`"
+        values = [arg for arg in self.srun_args if not arg.startswith("-")]
+        if values:
+            yield f"srun_args contains `{values[0]}`", "join option and value, as in --gpu-bind=none"
+        if self.stage and self.stage[0] not in "/~$":
+            yield f"--stage is `{self.stage}`", "use an absolute path"
+        if self.spare_check < 0:
+            yield f"spare_check is {self.spare_check:g}", TIME_OR_OFF
+        if self.bad_nodes not in BAD_NODES:
+            yield f"bad_nodes is `{self.bad_nodes}`", _one_of(BAD_NODES)
+        if not 0 <= self.bad_nodes_for < math.inf:
+            yield f"bad_nodes_for is {self.bad_nodes_for:g}", "a time, such as 7d"
+        if self.container_runtime not in ("", *CONTAINER_RUNTIMES):
+            yield f"--container-runtime is `{self.container_runtime}`", _one_of(CONTAINER_RUNTIMES)
 
 
 def parse_cpus(text: str) -> list[frozenset[int]]:
     """Parses `0-7,64-71 8-15,72-79` into one CPU set per GPU. Raises ValueError if it is malformed."""
-    return [frozenset(number for part in arg.split(",") for number in _range(part, arg)) for arg in text.split()]
+    return [_cpu_set(word) for word in text.split()]
 
 
-def _range(part: str, arg: str) -> range:
-    match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part)
-    cpus = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
-    if not cpus:
-        raise ValueError(f"`{arg}` is not a list of CPUs")
-    return cpus
+def _cpu_set(word: str) -> frozenset[int]:
+    cpus: set[int] = set()
+    for part in word.split(","):
+        match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part)
+        if match is None:
+            raise ValueError(f"`{word}` is not a list of CPUs")
+        first = int(match[1])
+        last = int(match[2] or first)
+        if last < first:
+            raise ValueError(f"`{word}` is not a list of CPUs")
+        cpus.update(range(first, last + 1))
+    return frozenset(cpus)
 
 
 @dataclass(frozen=True)
@@ -134,10 +153,12 @@ class Budget:
             A (message, hint) pair for each invalid field.
         """
         option = {"in_place": "--restarts-in-place", "step": "--restarts-by-step"}.get(name, f"{name}.restarts")
-        return _failed_checks(
-            (self.restarts < 0, f"{option} is {self.restarts}", "a number of restarts, or 0 for none"),
-            (self.seconds <= 0, f"{name}.seconds is {self.seconds}", "give a time in seconds above 0"),
-        )
+        problems = []
+        if self.restarts < 0:
+            problems.append((f"{option} is {self.restarts}", "a number of restarts, or 0 for none"))
+        if self.seconds <= 0:
+            problems.append((f"{name}.seconds is {self.seconds}", POSITIVE_TIME))
+        return problems
 
     def used(self, now: float, times: Iterable[float], progressed: float = math.inf) -> int:
         """Counts the restarts that are charged to this budget.
@@ -289,7 +310,8 @@ class Policy:
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
         for item in dataclasses.fields(self):
-            if item.type == "float" and isinstance(value := getattr(self, item.name), str):  # such as `15m` from Hydra
+            value = getattr(self, item.name)
+            if item.type == "float" and isinstance(value, str):  # such as `15m` from Hydra
                 object.__setattr__(self, item.name, parse_duration(value))
 
     @property
@@ -311,45 +333,64 @@ class Policy:
         Returns:
             The delay in seconds, which is 0 after the first failure.
         """
+        if failures <= 1:
+            return 0.0
         doublings = min(failures - 2, 60)  # more would overflow a float
-        return min(self.backoff * 2.0**doublings, self.backoff_max) if failures > 1 else 0.0
+        return min(self.backoff * 2.0**doublings, self.backoff_max)
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""
-        problems = [problem for name in ("in_place", "step", "host") for problem in getattr(self, name).problems(name)]
-        times = (
-            "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
-            "orphan_timeout", "save_timeout", "transfer_timeout", "staging_timeout", "keeper_timeout",
-            "on_event_timeout", "jit_timeout",
-        )  # fmt: skip
-        derived = ("connect_timeout", "collective_timeout", "manager_timeout", "quorum_timeout", "startup_timeout")
-        return problems + self.lighthouse.problems() + _failed_checks(
-            *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
-              for name in times),
-            *((not 0 <= getattr(self, name) < math.inf, f"{name} is {getattr(self, name)}",
-               "a time in seconds, or 0 for the default") for name in derived),
-            (self.head_timeout < MIN_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
-             f"at least {MIN_HEAD_TIMEOUT:g} s, so that a crashed controller can restart before a failover begins"),
-            (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "at least 1"),
-            (not self.hang_after >= 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
-            *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
-              for name, seconds in (("outage", self.outage_timeout), ("reconnect", self.reconnect_timeout))),
-            (not 0 <= self.drain_interval < math.inf, f"drain_interval is {self.drain_interval}",
-             "a time in seconds, or 0 to turn it off"),
-            (not self.slow_after >= 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
-            (self.replace_slow and not self.slow_after, "--replace-slow is given, and --slow-after is 0",
-             "remove --slow-after 0, which disables straggler detection"),
-            (self.on_divergence not in ON_DIVERGENCE, f"--on-divergence is `{self.on_divergence}`",
-             f"one of {', '.join(ON_DIVERGENCE)}"),
-            (save_interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`",
-             save_interval.HINT),
-            (self.keep_saves < -1, f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"),
-            (self.max_requeues < -1, f"--max-requeues is {self.max_requeues}", "at least 0"),
-            (self.same_failures < 0, f"same_failures is {self.same_failures}",
-             "a number of times, or 0 to turn it off"),
-            (not 0 <= self.backoff <= self.backoff_max,
-             f"backoff is {self.backoff} and backoff_max {self.backoff_max}", "0 <= backoff <= backoff_max"),
-        )  # fmt: skip
+        return [
+            *self.in_place.problems("in_place"),
+            *self.step.problems("step"),
+            *self.host.problems("host"),
+            *self.lighthouse.problems(),
+            *self._timeout_problems(),
+            *self._other_problems(),
+        ]
+
+    def _timeout_problems(self) -> Iterator[Problem]:
+        # A check that is written with `not` also rejects NaN.
+        for name in _POSITIVE_TIMEOUTS:
+            seconds = getattr(self, name)
+            if not seconds > 0:
+                yield f"{name} is {seconds}", POSITIVE_TIME
+        for name in _DERIVED_TIMEOUTS:
+            seconds = getattr(self, name)
+            if not 0 <= seconds < math.inf:
+                yield f"{name} is {seconds}", "a time in seconds, or 0 for the default"
+        if self.head_timeout < MIN_HEAD_TIMEOUT:
+            hint = f"at least {MIN_HEAD_TIMEOUT:g} s, so that a crashed controller can restart before a failover begins"
+            yield f"head_timeout is {self.head_timeout}", hint
+
+    def _other_problems(self) -> Iterator[Problem]:
+        if self.launches_at_once < 1:
+            yield f"launches_at_once is {self.launches_at_once}", "at least 1"
+        if not self.hang_after >= 0:
+            yield f"--hang-after is {self.hang_after}", TIME_OR_OFF
+        if not 0 <= self.outage_timeout < math.inf:
+            yield f"--outage-timeout is {self.outage_timeout}", TIME_OR_OFF
+        if not 0 <= self.reconnect_timeout < math.inf:
+            yield f"--reconnect-timeout is {self.reconnect_timeout}", TIME_OR_OFF
+        if not 0 <= self.drain_interval < math.inf:
+            yield f"drain_interval is {self.drain_interval}", TIME_OR_OFF
+        if not self.slow_after >= 0:
+            yield f"--slow-after is {self.slow_after}", TIME_OR_OFF
+        if self.replace_slow and not self.slow_after:
+            hint = "remove --slow-after 0, which disables straggler detection"
+            yield "--replace-slow is given, and --slow-after is 0", hint
+        if self.on_divergence not in ON_DIVERGENCE:
+            yield f"--on-divergence is `{self.on_divergence}`", _one_of(ON_DIVERGENCE)
+        if save_interval.parse_interval(self.save_every) is None:
+            yield f"--save-every is `{self.save_every}`", save_interval.HINT
+        if self.keep_saves < -1:
+            yield f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"
+        if self.max_requeues < -1:
+            yield f"--max-requeues is {self.max_requeues}", "at least 0"
+        if self.same_failures < 0:
+            yield f"same_failures is {self.same_failures}", "a number of times, or 0 to turn it off"
+        if not 0 <= self.backoff <= self.backoff_max:
+            yield f"backoff is {self.backoff} and backoff_max {self.backoff_max}", "0 <= backoff <= backoff_max"
 
 
 STANDBY = ("spares", "all", "off")
@@ -420,33 +461,57 @@ class ReplicaSpec:
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""
-        slurm = sorted(name for name in self.environment if name.startswith("SLURM_") and "_FT_" not in name)
+        return [
+            *self.preset.problems(),
+            *self._program_problems(),
+            *self._recovery_problems(),
+            *self._environment_problems(),
+        ]
+
+    def _program_problems(self) -> Iterator[Problem]:
+        if not self.command:
+            yield "there is no command to run", "put it after `--`, as in `-- python train.py`"
+        if self.preset.is_set and not self.hooks:
+            hint = "only the hooks see the program's checkpoints: drop one of the options"
+            yield "--no-hooks rules out --preset, --checkpoints and --resume-args", hint
+        if self.rehearse and not self.preset.is_set:
+            hint = "to try the recovery of another program, use `slurm-ft inject`"
+            yield "--rehearse needs --preset or --checkpoints", hint
+        if self.command[:1] == ("titan",) and not self.hooks:
+            yield "`titan` needs the hooks", "drop --no-hooks"
+        if self.hosts < 1:
+            yield f"--nodes-per-replica is {self.hosts}", "at least 1"
+        if self.ranks_per_host < 1:
+            yield f"--ranks-per-node is {self.ranks_per_host}", "at least 1"
+
+    def _recovery_problems(self) -> Iterator[Problem]:
+        if self.save_signal not in ("", *SAVE_SIGNALS):
+            yield f"--save-signal is `{self.save_signal}`", _one_of(SAVE_SIGNALS)
+        if self.keeper not in KEEPER_MODES:
+            yield f"--keeper is `{self.keeper}`", _one_of(KEEPER_MODES)
+        if not 1 <= self.copies <= MAX_COPIES:
+            yield f"--copies is {self.copies}", "1, or 2 for a copy on another node"
+        takes_no_snapshots = self.keeper in KEEPER_MODES and "snapshot" not in KEEPER_MODES[self.keeper]
+        if self.copies > 1 and takes_no_snapshots:
+            hint = "only snapshots are copied: use --keeper snapshot or --keeper both"
+            yield f"--copies is {self.copies} with --keeper {self.keeper}", hint
+        if self.jit_dir and self.jit_dir[0] != "/":
+            yield f"--jit-dir is `{self.jit_dir}`", "use an absolute path"
+        if not 0 <= self.on_demand_copies <= MAX_COPIES:
+            yield f"on_demand_copies is {self.on_demand_copies}", "0, 1 or 2"
+        if self.standby not in STANDBY:
+            yield f"--standby is `{self.standby}`", _one_of(STANDBY)
+
+    def _environment_problems(self) -> Iterator[Problem]:
         transport = self.environment.get(STATE_TRANSPORT, "auto")
-        bad_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
-        return self.preset.problems() + _failed_checks(
-            (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
-            (not self.hooks and self.preset.is_set, "--no-hooks rules out --preset, --checkpoints and --resume-args",
-             "only the hooks see the program's checkpoints: drop one of the options"),
-            (self.rehearse and not self.preset.is_set, "--rehearse needs --preset or --checkpoints",
-             "to try the recovery of another program, use `slurm-ft inject`"),
-            (not self.hooks and self.command[:1] == ("titan",), "`titan` needs the hooks", "drop --no-hooks"),
-            (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
-            (self.ranks_per_host < 1, f"--ranks-per-node is {self.ranks_per_host}", "at least 1"),
-            (self.save_signal not in ("", *SAVE_SIGNALS), f"--save-signal is `{self.save_signal}`",
-             f"one of {', '.join(SAVE_SIGNALS)}"),
-            (self.keeper not in KEEPER_MODES, f"--keeper is `{self.keeper}`", f"one of {', '.join(KEEPER_MODES)}"),
-            (not 1 <= self.copies <= MAX_COPIES, f"--copies is {self.copies}", "1, or 2 for a copy on another node"),
-            (self.copies > 1 and "snapshot" not in KEEPER_MODES.get(self.keeper, ("snapshot",)),
-             f"--copies is {self.copies} with --keeper {self.keeper}",
-             "only snapshots are copied: use --keeper snapshot or --keeper both"),
-            (self.jit_dir and self.jit_dir[0] != "/", f"--jit-dir is `{self.jit_dir}`", "use an absolute path"),
-            (not 0 <= self.on_demand_copies <= MAX_COPIES, f"on_demand_copies is {self.on_demand_copies}", "0, 1 or 2"),
-            (self.standby not in STANDBY, f"--standby is `{self.standby}`", f"one of {', '.join(STANDBY)}"),
-            (not STATE_TRANSPORTS.fullmatch(transport), f"--state-transport is `{transport}`", STATE_TRANSPORT_HINT),
-            (slurm, f"the environment sets {', '.join(slurm)}", "only Slurm may set SLURM_* variables"),
-            (bad_bind is not None,
-             f"--bind is `{bad_bind}`", "write SRC, SRC:DEST or SRC:DEST:ro, with absolute paths"),
-        )  # fmt: skip
+        if not STATE_TRANSPORTS.fullmatch(transport):
+            yield f"--state-transport is `{transport}`", STATE_TRANSPORT_HINT
+        slurm = sorted(name for name in self.environment if name.startswith("SLURM_") and "_FT_" not in name)
+        if slurm:
+            yield f"the environment sets {', '.join(slurm)}", "only Slurm may set SLURM_* variables"
+        bad_binds = [bind for bind in self.binds if not BIND.fullmatch(bind)]
+        if bad_binds:
+            yield f"--bind is `{bad_binds[0]}`", "write SRC, SRC:DEST or SRC:DEST:ro, with absolute paths"
 
 
 def is_submitit(replica: ReplicaSpec) -> bool:
@@ -525,28 +590,42 @@ class RunSpec:
         Raises:
             SpecError: Some fields are invalid. The error lists all of them.
         """
-        minimum = self.policy.min_replicas
-        every = save_interval.parse_interval(self.policy.save_every) or save_interval.SaveInterval()
-        cannot_ask = every.steps or (every.seconds and not self.replica.periodic_signal)
-        problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
-            (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",
-             "use letters, digits and . _ = + -"),
-            (self.replicas < 1, f"--replicas is {self.replicas}", "at least 1"),
-            (len(self.roles) not in (0, self.replicas), f"{len(self.roles)} roles are given", "one for each replica"),
-            (self.spares < 0, f"--spares is {self.spares}", "0 or more"),
-            (not 1 <= minimum <= max(1, self.replicas), f"--min-replicas is {minimum} with {self.replicas} replicas",
-             "between 1 and --replicas"),
-            (1 < self.replica.copies <= MAX_COPIES and self.hosts < self.replica.copies,
-             f"--copies is {self.replica.copies} with {self.hosts} node", "a copy needs another node: add --spares 1"),
-            (self.replica.preset.is_set and cannot_ask, "--save-every cannot make this program save",
-             "use its own option, or a duration and a --save-signal after which it keeps training"),
-            (self.policy.require_protection and not self.replica.hooks, "--require-protection needs the hooks",
-             "drop it or --no-hooks"),
-            (self.cluster not in CLUSTERS, f"the cluster `{self.cluster}` is unknown", f"one of {', '.join(CLUSTERS)}"),
-        )  # fmt: skip
+        problems = [*self.replica.problems(), *self.policy.problems(), *self.host.problems(), *self._problems()]
         if problems:
             raise SpecError(problems)
         return self
+
+    def _problems(self) -> Iterator[Problem]:
+        if not re.fullmatch(r"[\w.=+-]{1,100}", self.name):
+            yield f"the name `{self.name}` is not a valid run name", "use letters, digits and . _ = + -"
+        if self.replicas < 1:
+            yield f"--replicas is {self.replicas}", "at least 1"
+        if len(self.roles) not in (0, self.replicas):
+            yield f"{len(self.roles)} roles are given", "one for each replica"
+        if self.spares < 0:
+            yield f"--spares is {self.spares}", "0 or more"
+        minimum = self.policy.min_replicas
+        if not 1 <= minimum <= max(1, self.replicas):
+            yield f"--min-replicas is {minimum} with {self.replicas} replicas", "between 1 and --replicas"
+        copies = self.replica.copies
+        if 1 < copies <= MAX_COPIES and self.hosts < copies:
+            yield f"--copies is {copies} with {self.hosts} node", "a copy needs another node: add --spares 1"
+        if self.replica.preset.is_set and self._needs_save_requests():
+            hint = "use its own option, or a duration and a --save-signal after which it keeps training"
+            yield "--save-every cannot make this program save", hint
+        if self.policy.require_protection and not self.replica.hooks:
+            yield "--require-protection needs the hooks", "drop it or --no-hooks"
+        if self.cluster not in CLUSTERS:
+            yield f"the cluster `{self.cluster}` is unknown", _one_of(CLUSTERS)
+
+    def _needs_save_requests(self) -> bool:
+        """Returns whether `save_every` asks for checkpoints that a periodic signal cannot trigger."""
+        every = save_interval.parse_interval(self.policy.save_every)
+        if every is None:
+            return False
+        if every.steps:
+            return True
+        return bool(every.seconds) and not self.replica.periodic_signal
 
     def to_json(self) -> dict[str, Any]:
         """Returns the spec in the format of `run.json`."""

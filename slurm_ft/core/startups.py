@@ -21,7 +21,7 @@ class StartupActivity:
         self._idle.pop(replica, None)
 
     def record(self, replica: int, index: int, idle: float | None) -> None:
-        """`idle` is None if the node cannot tell."""
+        """Records for how long a node has done no work. `idle` is None if the node cannot tell."""
         self._idle.setdefault(replica, {})[index] = idle
 
     def idle_seconds(self, replica: Replica, starting: Iterable[Replica]) -> float | None:

@@ -41,6 +41,8 @@ class State(StrEnum):
 FINAL = frozenset({State.DONE, State.FAILED, State.STOPPED})
 RANKS_RUN = frozenset({State.RUNNING, State.TRAINING})
 STEP_EXISTS = frozenset(State) - FINAL - {State.PENDING, State.PARKED}
+ACTIVE = frozenset(State) - FINAL - {State.PARKED}
+"""The states of a replica that trains or is on its way to train, and so counts toward `min_replicas`."""
 
 ASSUME_PROGRESS_AFTER = 600.0
 """Seconds after which a program that reports nothing is assumed to have made progress."""
@@ -57,16 +59,22 @@ FREE = "free"
 class Failure:
     """What has ended an attempt, as far as it is known (root_cause.py).
 
-    `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
-    differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
-    any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the attempt has made no update
-    since it loaded a state of slurm-ft's. `refused`: a rank has found that it would not continue the same training, so
-    the replica must not restart. `excused`: it is put down to the memory that the keepers held. `link`: the node cannot
-    communicate with the others. `requested`: the client of a mesh has asked for the restart.
-
-    `category` is the stable name of its kind, and `lost_node` the node whose loss it is, if any. `symptom` describes it
-    in short if the rank has only lost contact with another one. `consequence` is such a symptom that it has caused.
-    `number` counts the replica's failures in this job.
+    Attributes:
+        launch: The job step did not start.
+        unhealthy: The node failed its health check.
+        diverged: The weights differed from the peers', so the keeper's copy must not be restored.
+        cause: The class from known_errors.py, if any.
+        nonfinite: The node is blamed for non-finite gradients.
+        jit_resume: The attempt has made no update since it loaded a state of slurm-ft's.
+        refused: A rank has found that it would not continue the same training, so the replica must not restart.
+        excused: It is put down to the memory that the keepers held.
+        category: The stable name of its kind.
+        lost_node: The node whose loss it is, if any.
+        symptom: A short description, if the rank has only lost contact with another one.
+        consequence: Such a symptom that this failure has caused.
+        number: Counts the replica's failures in this job.
+        link: The node cannot communicate with the others.
+        requested: The client of a mesh has asked for the restart.
     """
 
     t: float
@@ -293,11 +301,21 @@ class Replica:
     @property
     def script_error(self) -> ScriptError | None:
         """Like `earlier_error`, but including this attempt."""
-        failure = self.failure
-        if failure is None or failure.attempt != self.attempt or not failure.is_of_script:
-            return self.earlier_error
+        earlier = self.earlier_error
+        failure = self.current_failure
+        if failure is None or not failure.is_of_script:
+            return earlier
         error = ScriptError(failure.what, max(self.sync_steps, self.healed_steps))
-        return max(error, self.earlier_error or error, key=lambda each: each.sync_steps)
+        if earlier is not None and earlier.sync_steps > error.sync_steps:
+            return earlier
+        return error
+
+    @property
+    def current_failure(self) -> Failure | None:
+        """Its latest failure, if that is of the current attempt."""
+        if self.failure is not None and self.failure.attempt == self.attempt:
+            return self.failure
+        return None
 
     @property
     def is_evaluating(self) -> bool:
@@ -344,15 +362,18 @@ class Replica:
         return self.failure is not None and self.failure.launch
 
     @property
-    def refusal(self) -> str:
-        """The cause and the hint with which one of its ranks has refused to continue, or ''."""
-        return self.failure.what if self.failure and self.failure.refused else ""
+    def refusal(self) -> str | None:
+        """The cause and the hint with which one of its ranks has refused to continue, if one has."""
+        if self.failure is not None and self.failure.refused:
+            return self.failure.what
+        return None
 
     def ending_grace(self, usual: float) -> float:
         """Returns the seconds between SIGTERM and SIGKILL for repeating the command that ends its job step."""
         return 0.0 if self.reason_code in (Reason.RELAUNCH, Reason.REFUSED) else usual
 
     def to(self, state: State, t: float, **changes: Any) -> Replica:
+        """Returns a copy that has entered `state` at time `t`, with further changes to its fields."""
         return replace(self, state=state, since=t, **changes)
 
 
@@ -382,8 +403,13 @@ class Straggler:
 
     @property
     def description(self) -> str:
-        begun, ended = (f"{datetime.fromtimestamp(t):%H:%M:%S}" for t in (self.since, self.until or 0.0))
-        return f"since {begun} {self.what}" if self.until is None else f"from {begun} to {ended} {self.what}"
+        if self.until is None:
+            return f"since {_time_of_day(self.since)} {self.what}"
+        return f"from {_time_of_day(self.since)} to {_time_of_day(self.until)} {self.what}"
+
+
+def _time_of_day(t: float) -> str:
+    return f"{datetime.fromtimestamp(t):%H:%M:%S}"
 
 
 @dataclass(frozen=True)
@@ -443,10 +469,12 @@ class Divergence:
         return tuple(sorted({replica for replica, _ in self.odd}))
 
     def covers(self, other: Divergence) -> bool:
-        """Returns whether `other` adds no information. Ranks that do not sync within one replica are the same bug in
-        every replica."""
-        unsynced = self.within and not self.clear and other.within
-        return unsynced or (set(other.odd) <= set(self.odd) and (self.clear or not other.clear))
+        """Returns whether `other` adds no information."""
+        has_unsynced_ranks = self.within and not self.clear
+        if has_unsynced_ranks and other.within:  # that is the same bug in every replica
+            return True
+        is_clearer = other.clear and not self.clear
+        return set(other.odd) <= set(self.odd) and not is_clearer
 
 
 @dataclass(frozen=True)
@@ -586,11 +614,11 @@ class RunState:
     @property
     def bad_hosts(self) -> frozenset[str]:
         """The nodes that later jobs of the run should avoid."""
-        replaced = (
-            host
-            for host, lost in self.lost.items()
-            if not lost.away and (lost.suspected_of is None or self.ended != EXIT_PERMANENT)
-        )
+        replaced = []
+        for host, lost in self.lost.items():
+            was_program_at_fault = lost.suspected_of is not None and self.ended == EXIT_PERMANENT
+            if not lost.away and not was_program_at_fault:
+                replaced.append(host)
         return self.faulty.union(self.unhealthy, self.bad_links, replaced)
 
     @property
@@ -604,12 +632,26 @@ class RunState:
         return {self.nodes.get(host, host): error for host, error in self.unhealthy.items()}
 
     @property
-    def good_spare(self) -> str:
-        """The first spare that has not been found bad, or ''."""
-        return next((host for host in self.spares if host not in self.faulty and host not in self.bad_links), "")
+    def good_spare(self) -> str | None:
+        """The first spare that has not been found bad, if any."""
+        for host in self.spares:
+            if host not in self.faulty and host not in self.bad_links:
+                return host
+        return None
+
+    @property
+    def best_spare(self) -> str:
+        """The first good spare, or else the first bad one. There must be a spare."""
+        return self.good_spare or self.spares[0]
+
+    @property
+    def active_count(self) -> int:
+        """The number of replicas that train, or are on their way to."""
+        return sum(replica.state in ACTIVE for replica in self.replicas)
 
     @property
     def parked(self) -> list[Replica]:
+        """The replicas that wait for a missing node."""
         return [replica for replica in self.replicas if replica.state is State.PARKED]
 
     def is_gone(self, host: str) -> bool:
@@ -617,12 +659,17 @@ class RunState:
         return host in self.removed or (host in self.lost and not self.lost[host].away)
 
     def replica_of(self, event: Event) -> Replica | None:
-        """Returns None for an event of the whole run, or of a replica that this session does not have."""
+        """Returns the event's replica, or None if it concerns the whole run or a replica that this session lacks."""
         number = event.replica
-        return self.replicas[number] if number is not None and 0 <= number < len(self.replicas) else None
+        if number is not None and 0 <= number < len(self.replicas):
+            return self.replicas[number]
+        return None
 
     def last_failure_of(self, replica: int) -> repeated_failures.PastFailure | None:
-        return next((past for past in reversed(self.failures) if past.replica == replica), None)
+        for past in reversed(self.failures):
+            if past.replica == replica:
+                return past
+        return None
 
     def has_overcome(self, failure: repeated_failures.PastFailure) -> bool:
         """Returns whether the replica has trained past the step at which it failed."""
@@ -638,9 +685,11 @@ class RunState:
 
     @property
     def awaited_snapshots(self) -> list[int]:
-        """The replicas that are to take a snapshot for the stop now. The keepers store none of a torchft replica."""
+        """The replicas that are to take a snapshot for the stop now."""
         save = self.save
-        if save is None or not save.snapshots or not self.stop or self.uses_torchft:
+        if save is None or not save.snapshots:
+            return []
+        if not self.stop or self.uses_torchft:  # the keepers store no snapshot of a torchft replica
             return []
         running = self.running
         asked = (number for number in sorted(save.snapshots) if save.asked(number, running.get(number, -1)))
@@ -657,11 +706,18 @@ class RunState:
     def with_replica(self, replica: Replica) -> RunState:
         return fast_replace(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))
 
+    def with_past_failure(self, old: repeated_failures.PastFailure, new: repeated_failures.PastFailure) -> RunState:
+        """Returns a copy in which one entry of `failures` is replaced."""
+        return replace(self, failures=tuple(new if past is old else past for past in self.failures))
+
 
 def with_node_names(message: str, nodes: Mapping[str, str]) -> str:
     """Adds the Kubernetes node to each logical node in a message that lacks it: `pod1` becomes `pod1 (gpu17)`."""
     if not nodes:
         return message
-    return re.sub(
-        r"[\w-]++(?! \()", lambda word: f"{word[0]} ({nodes[word[0]]})" if word[0] in nodes else word[0], message
-    )
+
+    def add_node(match: re.Match[str]) -> str:
+        word = match[0]
+        return f"{word} ({nodes[word]})" if word in nodes else word
+
+    return re.sub(r"[\w-]++(?! \()", add_node, message)

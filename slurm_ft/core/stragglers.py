@@ -148,17 +148,24 @@ class Links:
         """Returns the busy share of the node's best link, taking the worse direction of each. Ignores links that leave
         the run, such as to a file server."""
         shares: dict[str, float] = {}
-        for source in self._addresses.get(host, ()):
-            outgoing = {to: (t, share) for to, (t, share) in self._samples[source].items() if t >= now - self._span}
-            self._samples[source] = outgoing  # forget the expired ones
-            incoming = {
-                other: sample for other in self._senders.get(source, ()) if (sample := self._samples[other].get(source))
-            }
-            for address, (t, share) in (*outgoing.items(), *incoming.items()):
+        for own_address in self._addresses.get(host, ()):
+            for address, share in self._recent_links(own_address, since=now - self._span):
                 peer = self._hosts.get(address)
-                if peer and peer != host and t >= now - self._span:
+                if peer and peer != host:
                     shares[peer] = max(share, shares.get(peer, 0.0))
         return min(shares.values(), default=None)
+
+    def _recent_links(self, address: str, since: float) -> list[tuple[str, float]]:
+        """Returns (other address, share) for each recent sample of a link from or to `address`."""
+        outgoing = {to: (t, share) for to, (t, share) in self._samples[address].items() if t >= since}
+        self._samples[address] = outgoing  # forget the expired ones
+        links = [(to, share) for to, (_, share) in outgoing.items()]
+        for sender in self._senders.get(address, ()):
+            if address in self._samples[sender]:
+                t, share = self._samples[sender][address]
+                if t >= since:
+                    links.append((sender, share))
+        return links
 
 
 class StragglerFinding(NamedTuple):
@@ -193,13 +200,16 @@ class Utilization:
 
     def add(self, replica: int, index: int, host: str, report: Mapping[str, Any], now: float) -> None:
         """Adds the report of the replica's node at `index`. Every field is optional."""
-        if (work := get_number(report, "work")) is not None and index == 0:  # includes waiting for the other nodes
+        work = get_number(report, "work")
+        if work is not None and index == 0:  # includes waiting for the other nodes
             self._work.add(replica, now, work)
-        if (runs := get_number(report, "runs")) is not None:
+        runs = get_number(report, "runs")
+        if runs is not None:
             self._runs.setdefault(replica, SampleWindow(self._span)).add(index, now, runs)
         for (source, destination), share in parse_links(report).items():
             self._links.add(host, source, destination, share, now)
-        if (best := self._links.best(host, now)) is not None:
+        best = self._links.best(host, now)
+        if best is not None:
             self._network.add(host, now, best)
 
     def find(self, training: Sequence[Replica], now: float) -> Iterator[StragglerFinding]:
@@ -220,10 +230,12 @@ class Utilization:
 
     def _within(self, replica: Replica, now: float) -> Iterator[StragglerFinding]:
         """Compares the nodes of one replica, which wait for each other in every training step."""
-        if (window := self._runs.get(replica.id)) is not None:
-            for index, slowdown in window.judge(range(len(replica.hosts)), now):
-                waits = window.median_share(index) < BUSY_SHARE
-                yield StragglerFinding(replica.hosts[index], replica.id, WORK, None if waits else slowdown)
+        window = self._runs.get(replica.id)
+        if window is None:
+            return
+        for index, slowdown in window.judge(range(len(replica.hosts)), now):
+            waits = window.median_share(index) < BUSY_SHARE
+            yield StragglerFinding(replica.hosts[index], replica.id, WORK, None if waits else slowdown)
 
 
 def parse_links(report: Mapping[str, Any]) -> dict[tuple[str, str], float]:
@@ -240,8 +252,13 @@ def parse_links(report: Mapping[str, Any]) -> dict[tuple[str, str], float]:
 
 
 def one_of(hosts: Sequence[str]) -> str:
-    names = [*hosts[:MAX_NAMES], *(["others"] if len(hosts) > MAX_NAMES else [])]
-    return names[0] if len(names) == 1 else f"one of {', '.join(names)}"
+    """Names a node that is known only to be among these."""
+    if len(hosts) == 1:
+        return hosts[0]
+    names = list(hosts[:MAX_NAMES])
+    if len(hosts) > MAX_NAMES:
+        names.append("others")
+    return f"one of {', '.join(names)}"
 
 
 def describe(finding: StragglerFinding, slowdown: Slowdown) -> str:

@@ -53,6 +53,11 @@ def health_check_extension(policy: Policy) -> float:
     return policy.launch_timeout / 8
 
 
+def hang_timeout_or_default(policy: Policy) -> float:
+    """Returns the hang timeout from which other timeouts are derived, also if hang detection is disabled."""
+    return policy.hang_after or HANG_AFTER
+
+
 def heartbeat_interval(hosts: int) -> float:
     """Returns the seconds between an agent's heartbeats.
 
@@ -86,7 +91,7 @@ class Timeout(NamedTuple):
 
 def torchft_defaults(policy: Policy) -> dict[str, float]:
     """Returns default timeouts for torchft's Manager and process group, in seconds."""
-    hang = policy.hang_after or HANG_AFTER
+    hang = hang_timeout_or_default(policy)
     group = policy.collective_timeout or _clamp(5, hang / 5, 60)
     return {
         "connect_timeout": policy.connect_timeout or _clamp(2, hang / 30, 10),
@@ -98,7 +103,8 @@ def torchft_defaults(policy: Policy) -> dict[str, float]:
 
 def max_join_timeout(policy: Policy) -> float:
     """Returns the seconds up to which the join timeout grows with the step time."""
-    return MAX_JOIN_FRACTION * (policy.quorum_timeout or _recovery_wait(policy) + _longest_pause(policy))
+    default = _recovery_wait(policy) + _longest_pause(policy)
+    return MAX_JOIN_FRACTION * (policy.quorum_timeout or default)
 
 
 def rank_timeouts(policy: Policy) -> dict[str, float]:
@@ -114,13 +120,13 @@ def rank_timeouts(policy: Policy) -> dict[str, float]:
 
 def _recovery_wait(policy: Policy) -> float:
     """Returns how long a rank may have to wait until a hung peer has restarted."""
-    hang = policy.hang_after or HANG_AFTER
+    hang = hang_timeout_or_default(policy)
     return max(2 * hang, hang + policy.launch_timeout)
 
 
 def _evaluation_wait(policy: Policy) -> float:
     """Returns the quorum timeout with which a rank outlasts the same hang in an evaluation."""
-    hang = policy.hang_after or HANG_AFTER
+    hang = hang_timeout_or_default(policy)
     return (GRACE_FACTOR * hang + policy.launch_timeout) / MAX_JOIN_FRACTION
 
 
@@ -164,14 +170,20 @@ def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: 
 
 def order_warnings(timeouts: list[Timeout]) -> list[str]:
     """Returns a warning for each pair of timeouts that is in the wrong order."""
-    chains = ([timeout for timeout in timeouts if timeout.name in order] for order in (LIGHTHOUSE_ORDER, ORDER))
-    pairs = (pair for chain in chains for pair in itertools.pairwise(chain))
-    return [
+    warnings = []
+    for order in (LIGHTHOUSE_ORDER, ORDER):
+        chain = [timeout for timeout in timeouts if timeout.name in order]
+        for low, high in itertools.pairwise(chain):
+            if low.seconds >= high.seconds:
+                warnings.append(_describe_wrong_order(low, high))
+    return warnings
+
+
+def _describe_wrong_order(low: Timeout, high: Timeout) -> str:
+    return (
         f"{low.name} ({low.setting}) is {low.seconds:g} s and {high.name} ({high.setting}) {high.seconds:g} s: "
         f"the first must be shorter, or {SETTINGS[high.name].if_too_short}"
-        for low, high in pairs
-        if low.seconds >= high.seconds
-    ]
+    )
 
 
 def encode(defaults: Mapping[str, float]) -> str:

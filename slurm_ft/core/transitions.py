@@ -101,62 +101,93 @@ def _run_started(_: RunState, event: Event) -> RunState:
 
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
-    """Applies a stop request.
-
-    The first request wins, except that a user's stop overrides a stop that would requeue the job, and a preemption
-    explains a stop that a signal has begun.
-    """
     data = event.data
-    save = state.save
-    if save and "within" in data:
-        due = event.t + float(data["within"])
-        if state.giving_up:  # a time limit shortens the wait for a checkpoint
-            state = replace(state, save=replace(save, due=min(save.due, due)), giving_up=False)
-        elif not state.stop:  # an open request gets the deadline of the stop
-            state = replace(state, save=replace(save, due=due))
-    reason = get_reason(data)
-    cancels_recovery = state.stop_reason is Reason.NODES_LOST and int(data["code"]) > 128  # scancel or Ctrl-C
-    overrides_requeue = state.stop_code == EXIT_TRY_AGAIN and (reason is Reason.USER_STOP or cancels_recovery)
-    follows_signal = state.stop_reason is Reason.OTHER and state.stop_code in (EXIT_TRY_AGAIN, EXIT_SIGTERM)
-    explains_signal = follows_signal and reason is Reason.PREEMPTED
-    if state.stop and not (overrides_requeue or explains_signal):
+    if "within" in data:
+        state = _with_save_deadline(state, event)
+    if state.stop and not _overrides_stop(state, event):
         return state
     return replace(
         state,
         stop=str(data["why"]),
         stop_code=int(data["code"]),
-        stop_reason=reason,
+        stop_reason=get_reason(data),
         giving_up=bool(data.get("giving_up")),
     )
 
 
+def _with_save_deadline(state: RunState, stop: Event) -> RunState:
+    """Applies the deadline of a stop request to the open checkpoint request, if any."""
+    save = state.save
+    if save is None:
+        return state
+    due = stop.t + float(stop.data["within"])
+    if state.giving_up:  # a time limit shortens the wait for a checkpoint
+        return replace(state, save=replace(save, due=min(save.due, due)), giving_up=False)
+    if state.stop:
+        return state
+    return replace(state, save=replace(save, due=due))
+
+
+def _overrides_stop(state: RunState, stop: Event) -> bool:
+    """Returns whether a stop request replaces the stop in progress.
+
+    The first request wins, except that a user's stop overrides a stop that would requeue the job, and a preemption
+    explains a stop that a signal has begun.
+    """
+    reason = get_reason(stop.data)
+    cancels_recovery = state.stop_reason is Reason.NODES_LOST and int(stop.data["code"]) > 128  # scancel or Ctrl-C
+    is_by_user = reason is Reason.USER_STOP or cancels_recovery
+    if is_by_user and state.stop_code == EXIT_TRY_AGAIN:
+        return True
+    follows_signal = state.stop_reason is Reason.OTHER and state.stop_code in (EXIT_TRY_AGAIN, EXIT_SIGTERM)
+    return follows_signal and reason is Reason.PREEMPTED
+
+
 def _checkpoint(state: RunState, event: Event) -> RunState:
-    interrupted_write = None if event.data.get("complete") and event.data.get("final") else state.interrupted_write
+    state = replace(state, writes=state.writes.observe(event))
+    if not event.data.get("complete"):
+        return state
+    if event.data.get("final"):
+        state = replace(state, interrupted_write=None)
     step = get_int(event.data, "step")
-    if event.data.get("complete") and step is not None:
-        state = replace(state, saved_steps={**state.saved_steps, owner_of(event): step})
-        if state.uses_torchft and (writer := state.replica_of(event)):
-            # A writer may have trained on during a background write, and a sync step may span many training steps.
-            state = replace(state, saved_state=SavedState(min(step, writer.held_steps), state.running))
-            if event.data.get("final") and event.data.get("format") == "dcp":
-                state = _final_model(state, writer, step, event.data.get("model", ""))
-    return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
+    if step is None:
+        return state
+    return _checkpoint_completed(state, event, step)
+
+
+def _checkpoint_completed(state: RunState, event: Event, step: int) -> RunState:
+    """Records what a restart could load from the checkpoint of training step `step`."""
+    state = replace(state, saved_steps={**state.saved_steps, owner_of(event): step})
+    writer = state.replica_of(event)
+    if writer is None or not state.uses_torchft:
+        return state
+    # A writer may have trained on during a background write, and a sync step may span many training steps.
+    state = replace(state, saved_state=SavedState(min(step, writer.held_steps), state.running))
+    if event.data.get("final") and event.data.get("format") == "dcp":
+        return _final_model(state, writer, step, event.data.get("model", ""))
+    return state
 
 
 def _final_model(state: RunState, writer: Replica, step: int, path: str) -> RunState:
     sync_steps = max(step, writer.held_steps)  # the script may have loaded its best checkpoint
-    before = state.final_model
-    earlier_paths = before.paths if before and before.sync_steps == sync_steps else ()
-    return replace(state, final_model=FinalModel((*earlier_paths, path), sync_steps, writer.id))
+    paths: tuple[str, ...] = (path,)
+    earlier = state.final_model
+    if earlier is not None and earlier.sync_steps == sync_steps:
+        paths = (*earlier.paths, path)
+    return replace(state, final_model=FinalModel(paths, sync_steps, writer.id))
 
 
 def _jit(state: RunState, event: Event) -> RunState:
     replica = state.replica_of(event)
-    return state.with_replica(replace(replica, jit=replica.jit.observe(event))) if replica else state
+    if replica is None:
+        return state
+    return state.with_replica(replace(replica, jit=replica.jit.observe(event)))
 
 
 def _save_response(state: RunState, event: Event) -> RunState:
-    return replace(state, save=saves.observe(state.save, event)) if state.save else state
+    if state.save is None:
+        return state
+    return replace(state, save=saves.observe(state.save, event))
 
 
 def _layout(state: RunState, event: Event) -> RunState:
@@ -200,15 +231,21 @@ def _held_back(state: RunState, event: Event) -> RunState:
     for replica in state.replicas:
         if replica.id in held and replica.writing:  # it trains again, but will have no commit that ends the phase
             state = state.with_replica(replace(replica, phases=dict.fromkeys(replica.phases, TRAIN)))
-    writers = held if event.data.get("may_write") else ()
-    return replace(state, held_writers=state.held_writers.union(writers))
+    if event.data.get("may_write"):
+        state = replace(state, held_writers=state.held_writers.union(held))
+    return state
 
 
 def _after_commits(state: RunState, replicas: Iterable[int]) -> RunState:
-    may_be_healed = state.held_writers and state.first_done is None
-    if may_be_healed and not any(replica.has_left for replica in state.replicas):  # then nothing else lets them commit
+    """Applies what follows for the run from a commit of these replicas."""
+    if state.held_writers and not _has_departures(state):  # then only a heal can have let them commit
         state = replace(state, held_writers=state.held_writers.difference(replicas))
     return link_transitions.after_commits(state)
+
+
+def _has_departures(state: RunState) -> bool:
+    """Returns whether a replica has finished, or has left the training."""
+    return state.first_done is not None or any(replica.has_left for replica in state.replicas)
 
 
 def _phases(state: RunState, event: Event) -> RunState:
@@ -282,17 +319,19 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     before = state.replicas[replica.id]
     state = _transition(state, before, event)
     revised = root_cause.revise(before, state.replicas[replica.id], event, state.unhealthy)
-    return failure_history.revise(state, before, revised, event) if revised else state
+    if revised is None:
+        return state
+    return failure_history.revise(state, before, revised, event)
 
 
 def _transition(state: RunState, before: Replica, event: Event) -> RunState:
     """Runs the replica's state machine, and applies the consequences for the run."""
-    handler = (MESH_TRANSITIONS if state.is_mesh else TRANSITIONS)[before.state].get(event.kind)
+    table = MESH_TRANSITIONS if state.is_mesh else TRANSITIONS
+    handler = table[before.state].get(event.kind)
     if handler is None:
         return state
     after = handler(before, event)
-    has_trained = after.ever_joined or (event.kind is Kind.STEP_ENDING and ran_long(before, event))
-    if has_trained and not state.trained:
+    if not state.trained and _shows_progress(before, after, event):
         state = replace(state, trained=True)
     after = failure_history.track_outage(before, after, event, state.trained)
     state = state.with_replica(after)
@@ -307,11 +346,25 @@ def _transition(state: RunState, before: Replica, event: Event) -> RunState:
     return _track_completion(state, after, event)
 
 
+def _shows_progress(before: Replica, after: Replica, event: Event) -> bool:
+    """Returns whether the replica has reported progress, or is stopped after so long that it must have made some."""
+    if after.ever_joined:
+        return True
+    return event.kind is Kind.STEP_ENDING and ran_long(before, event)
+
+
+def _is_told_to_exit(state: RunState, replica: Replica) -> bool:
+    """Returns whether the replica's ranks know that the run is stopping."""
+    if state.stop_reason is Reason.PREEMPTED:  # Slurm's own SIGTERM may have reached them
+        return True
+    if not state.stop or state.save is None:
+        return False
+    return state.save.asked(replica.id, replica.attempt)
+
+
 def _track_completion(state: RunState, replica: Replica, event: Event) -> RunState:
     """Records whether a replica has finished the training, or exits with code 0 only because the run is stopping."""
-    was_asked_to_stop = state.stop and state.save and state.save.asked(replica.id, replica.attempt)
-    is_preempted = state.stop_reason is Reason.PREEMPTED  # Slurm's own SIGTERM may have reached the rank
-    if event.kind is Kind.RANK_DONE and (was_asked_to_stop or is_preempted):
+    if event.kind is Kind.RANK_DONE and _is_told_to_exit(state, replica):
         return replace(state, left=state.left | {replica.id})
     if replica.serving_ranks:
         state = replace(state, returns_results=True)
@@ -324,15 +377,18 @@ def _track_completion(state: RunState, replica: Replica, event: Event) -> RunSta
 
 
 def _membership(state: RunState, replica: Replica, event: Event) -> RunState:
+    """Records that a replica has created its torchft Manager, or has shut it down."""
     has_left = event.kind is Kind.MEMBER_LEFT
-    if has_left != replica.has_left and event.data.get("attempt") == replica.attempt:
+    is_current = event.data.get("attempt") == replica.attempt
+    if is_current and has_left != replica.has_left:
         state = state.with_replica(replace(replica, has_left=has_left))
         if has_left:
             state = replace(state, last_departure=event.t)
     if size := get_int(event.data, "min_replica_size"):
         state = replace(state, min_replica_size=size)
     if not has_left and replica.state is State.RUNNING:
-        state = replace(state, longest_startup=max(state.longest_startup, occurred_at(event) - replica.since))
+        startup = occurred_at(event) - replica.since
+        state = replace(state, longest_startup=max(state.longest_startup, startup))
     return state
 
 
@@ -350,12 +406,17 @@ def _with_commits(replica: Replica, first: int, last: int, quorum: int | None, t
     has_advanced = replica.committed is not None and last > replica.committed
     if has_advanced and replica.writing:  # it trains again, so its checkpoint is finished
         phases = dict.fromkeys(phases, TRAIN)
-    quorum_before = replica.last_quorum if replica.committed == first - 1 else None
+    if first < last:
+        parent_quorum = quorum
+    elif replica.committed == first - 1:
+        parent_quorum = replica.last_quorum
+    else:
+        parent_quorum = None
     return fast_replace(
         replica,
         committed=last,
         last_quorum=quorum,
-        parent_quorum=quorum if first < last else quorum_before,
+        parent_quorum=parent_quorum,
         furthest=_furthest(replica, train_step),
         phases=phases,
         loaded=None,
@@ -363,16 +424,23 @@ def _with_commits(replica: Replica, first: int, last: int, quorum: int | None, t
 
 
 def _with_training_step(replica: Replica, step: object) -> Replica:
-    if replica.loaded and isinstance(step, int) and step > replica.loaded.step:
+    """Returns the replica after it has reported a training step. Anything but an integer is ignored."""
+    if not isinstance(step, int):
+        return replica
+    if replica.loaded is not None and step > replica.loaded.step:
         replica = fast_replace(replica, loaded=None)
     furthest = _furthest(replica, step)
-    return replica if furthest == replica.furthest else fast_replace(replica, furthest=furthest)
+    if furthest == replica.furthest:
+        return replica
+    return fast_replace(replica, furthest=furthest)
 
 
-def _furthest(replica: Replica, step: object) -> int | None:
-    if not isinstance(step, int) or (replica.furthest is not None and step <= replica.furthest):
+def _furthest(replica: Replica, step: int | None) -> int | None:
+    if step is None:
         return replica.furthest
-    return step
+    if replica.furthest is None:
+        return step
+    return max(replica.furthest, step)
 
 
 def _phase(state: RunState, replica: Replica, event: Event) -> RunState:
@@ -393,7 +461,9 @@ def _ranks_leaving_phase(replica: Replica, rank: int) -> set[int]:
     """
     first = rank - rank % replica.ranks_per_host
     still_running = set(range(first, first + replica.ranks_per_host)) - replica.done_ranks - {rank}
-    return {rank} - {first} if still_running else {rank, first}
+    if still_running:
+        return {rank} - {first}
+    return {rank, first}
 
 
 def _set_phases(state: RunState, updates: Iterable[tuple[int, int, str]]) -> RunState:

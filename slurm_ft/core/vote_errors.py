@@ -45,9 +45,10 @@ class StepRejected(RuntimeError):
 
 def is_own(error: str) -> bool:
     """Returns whether an error has arisen in the rank itself: in the script, in torch or on its GPU."""
-    is_rejection = error.startswith(StepRejected.__name__)
+    if not error or error.startswith(StepRejected.__name__):
+        return False
     is_between_replicas = any(pattern.search(error) for pattern in (ABORT_NOTICE, COMMUNICATION, DONOR_REFUSAL))
-    return bool(error) and not is_rejection and not is_between_replicas
+    return not is_between_replicas
 
 
 def stalled_seconds(error: str) -> float:

@@ -341,7 +341,7 @@ class LinkMonitor:
         state = self._state
         culprits = link_blame.culprits(evidence, state)
         hosts = {number: evidence.host_of(state.replicas[number], state) for number in culprits}
-        obstacle = link_blame.why_indispensable(culprits, evidence, state, self._policy) if culprits else ""
+        obstacle = link_blame.why_indispensable(culprits, evidence, state, self._policy) if culprits else None
         if culprits and not obstacle:
             if link_blame.on_trial(culprits, state) != culprits:  # a node that fails again must not prolong an outage
                 self._outage = None
@@ -372,7 +372,7 @@ class LinkMonitor:
             injected=self._supervisor.injected_link_seconds(host) > 0,
         )
 
-    def _wait_or_end(self, outage: _Outage, hosts: list[str], obstacle: str, now: float) -> None:
+    def _wait_or_end(self, outage: _Outage, hosts: list[str], obstacle: str | None, now: float) -> None:
         patience = link_blame.patience(self._state, self._policy)
         end = link_blame.verdict(outage.evidence, hosts, self._state)
         if now - outage.since >= patience:

@@ -198,8 +198,8 @@ class MeshRecorder:
     def has_committed(self, number: int) -> bool:
         return self._replica(number).committed is not None
 
-    def why_left_behind(self, number: int, seconds: float) -> str:
-        """Returns why `slurm-ft run` would stop a replica whose peer has finished `seconds` ago, or ''."""
+    def why_left_behind(self, number: int, seconds: float) -> str | None:
+        """Returns why `slurm-ft run` would stop a replica whose peer has finished `seconds` ago, or None."""
         self._events.flush_commits()
         replica = self._replica(number)
         replica = replace(replica, attempt=replica.attempt - self._earlier_attempts.get(number, 0))

@@ -70,8 +70,10 @@ class Commits:
         return max(0.0, self.ended - self.began - self.waited) / max(1, len(self) - 1)
 
     def joined(self, other: Commits, usual: float = 0.0) -> Commits | None:
-        """Returns this batch merged with `other`, or None if `other` does not continue it. `usual` is the step time to
-        assume if both batches are too short to have one."""
+        """Returns this batch merged with `other`, or None if `other` does not continue it.
+
+        `usual` is the step time to assume if both batches are too short to have one.
+        """
         if not _continues(self, other):
             return None
         step_seconds = self.step_seconds or other.step_seconds or usual
@@ -316,8 +318,10 @@ class OpenCommits:
         return to_groups((number, batch.commits) for number in numbers for batch in self._open.pop(number, ()))
 
     def take_common(self) -> list[Group]:
-        """Removes and returns the commits up to the last sync step that every member of a quorum has reported, so that
-        the members form one group."""
+        """Removes and returns the commits up to the last sync step that every member of a quorum has reported.
+
+        The members then form one group.
+        """
         common_step: dict[int | None, int] = {}  # by quorum
         for batches in self._open.values():
             latest = batches[-1].commits

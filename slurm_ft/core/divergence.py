@@ -189,8 +189,11 @@ MAX_NAMES = 4
 
 
 def active_divergence(state: RunState) -> Divergence | None:
-    """Returns the recorded divergence without parked and failed replicas. A restarting replica stays in it until a
-    comparison shows that it has healed. A finished one stays for good, because it may have written the model."""
+    """Returns the recorded divergence without parked and failed replicas.
+
+    A restarting replica stays in it until a comparison shows that it has healed. A finished one stays for good, because
+    it may have written the model.
+    """
     if state.divergence is None:
         return None
     inactive = {replica.id for replica in state.replicas if replica.state in (State.PARKED, State.FAILED)}
@@ -215,8 +218,10 @@ def sync_warnings(state: RunState) -> tuple[str, ...]:
 
 
 def choose_response(state: RunState, divergence: Divergence, on_divergence: str) -> str:
-    """Returns `note`, `heal` or `stop`, following `--on-divergence`. Healing needs a majority and a healthy replica;
-    otherwise it falls back to `note`."""
+    """Returns `note`, `heal` or `stop`, following `--on-divergence`.
+
+    Healing needs a majority and a healthy replica; otherwise it falls back to `note`.
+    """
     if not divergence.odd:
         return "note"
     healthy = [
@@ -266,8 +271,10 @@ def _join_names(names: list[str]) -> str:
 
 
 def resume_source(stepped: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns event fields that say whether a restarted program loaded a checkpoint, and when that was written, from
-    its `stepped` message. Returns {} if that is unknown."""
+    """Returns event fields that say whether a restarted program loaded a checkpoint, and when that was written.
+
+    They come from its `stepped` message, and are empty if that does not say.
+    """
     if not isinstance(stepped.get("loaded"), bool):
         return {}
     if stepped["loaded"]:

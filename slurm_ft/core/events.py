@@ -186,13 +186,19 @@ def parse(lines: Iterable[str], fence: Fence | None = None) -> Iterator[Event]:
 def get_number(data: Mapping[str, Any], name: str) -> float | None:
     """Returns a numeric field, or None if it is missing, not numeric or NaN."""
     value = data.get(name)
-    return value if type(value) is int or (type(value) is float and value == value) else None
+    if type(value) is int:
+        return value
+    if type(value) is float and value == value:  # NaN differs from itself
+        return value
+    return None
 
 
 def get_float(data: Mapping[str, Any], name: str) -> float | None:
     """Returns a numeric field, or None. Keeps NaN and infinity, because users need to see such a loss."""
     value = data.get(name)
-    return None if isinstance(value, bool) or not isinstance(value, int | float) else float(value)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return None
+    return float(value)
 
 
 def get_int(data: Mapping[str, Any], name: str) -> int | None:
@@ -204,7 +210,10 @@ def get_reason(data: Mapping[str, Any]) -> Reason:
     """Returns the reason code of an event. An unknown code, written by a newer release, counts as OTHER."""
     if "reason_code" not in data:
         return reason_from_message(str(data.get("why", "")))
-    return next((reason for reason in Reason if reason == data["reason_code"]), Reason.OTHER)
+    for reason in Reason:
+        if reason == data["reason_code"]:
+            return reason
+    return Reason.OTHER
 
 
 def occurred_at(event: Event) -> float:

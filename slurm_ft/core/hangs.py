@@ -118,8 +118,10 @@ def deadlocked(
     hang_after: float,
     waiting: frozenset[int] = frozenset(),
 ) -> dict[int, float]:
-    """If all training replicas have stalled for too long, returns the first to stall and its seconds without
-    progress. Those in `waiting` come last."""
+    """Returns the first replica to stall and its seconds without progress, if all have stalled for too long.
+
+    Those in `waiting` come last.
+    """
     stalled = {replica: now - step_times[replica].moved_at for replica in training if replica in step_times}
     for replica, seconds in stalled.items():
         timeout = hang_timeout(step_times[replica], step_times.values(), hang_after)
@@ -268,8 +270,10 @@ class HangDetector:
             times.moved_at = now
 
     def find(self, state: RunState, progress: RunProgress, now: float, wall: float) -> Iterator[tuple[int, float, str]]:
-        """Yields (replica, seconds without progress, message) for each hung replica. `now` is monotonic time, and
-        `wall` is the time on the event log's clock."""
+        """Yields (replica, seconds without progress, message) for each hung replica.
+
+        `now` is monotonic time, and `wall` is the time on the event log's clock.
+        """
         if self._hang_after <= 0:
             return
         for replica in filter(progress.is_outside_training, state.replicas):

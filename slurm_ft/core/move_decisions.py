@@ -272,7 +272,7 @@ def _choose_method(now: float, replica: Replica, due: list[str], state: RunState
     return CANNOT_SAVE
 
 
-def _best_method(replica: Replica, supported: Collection[Method], state: RunState) -> Method | None:
+def _best_method(replica: Replica, supported: Collection[str], state: RunState) -> Method | None:
     """Returns the first of the ranks' methods that can be used now, if any."""
     for method in Method:
         lacks_donor = method is Method.PEERS and not _donors(replica, state)

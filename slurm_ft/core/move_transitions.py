@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -100,26 +100,37 @@ def reclaim(state: RunState, host: str) -> RunState:
 
 
 def _ended(state: RunState, event: Event) -> RunState:
+    """Applies MOVE_ENDED, which ends the current move or answers a request."""
     data = event.data
-    moves = state.moves
     hosts = data.get("hosts", ())
-    error = str(data.get("error", ""))
-    retry = data.get("retry")
-    failed = dict(moves.failed)
+    if data.get("failed"):
+        state = _count_failed_move(state, event)
+    elif not data.get("error"):
+        state = _retire_requested(state, hosts)
+    if data.get("id"):  # without an ID, it only answers a request
+        state = _update(state, current=None)
+    if data.get("retry"):
+        return state
+    return _update(state, requested={host: force for host, force in state.moves.requested.items() if host not in hosts})
+
+
+def _count_failed_move(state: RunState, event: Event) -> RunState:
+    """Delays the next move off the event's nodes, unless it is to be retried at once."""
+    failed = dict(state.moves.failed)
+    for host in event.data.get("hosts", ()):
+        count = failed[host].count if host in failed else 0
+        delay = 0.0 if event.data.get("retry") else min(RETRY_DELAY * 2.0 ** min(count, 10), MAX_RETRY_DELAY)
+        failed[host] = FailedMoves(count + 1, str(event.data.get("error", "")), event.t + delay)
+    return _update(state, failed=failed)
+
+
+def _retire_requested(state: RunState, hosts: Iterable[str]) -> RunState:
+    """Keeps the nodes that the user wanted replaced from returning as spares, also if one was lost first."""
     lost = dict(state.lost)
     for host in hosts:
-        if data.get("failed"):
-            count = failed[host].count if host in failed else 0
-            delay = 0.0 if retry else min(RETRY_DELAY * 2.0 ** min(count, 10), MAX_RETRY_DELAY)
-            failed[host] = FailedMoves(count + 1, error, event.t + delay)
-        elif not error and host in moves.requested and host in lost:  # it may have been lost before it could move
+        if host in state.moves.requested and host in lost:
             lost[host] = LostHost(lost[host].t, lost[host].why, away=False)
-    return _update(
-        replace(state, lost=lost),
-        current=None if data.get("id") else moves.current,  # without an ID, it only answers a request
-        requested={host: force for host, force in moves.requested.items() if retry or host not in hosts},
-        failed=failed,
-    )
+    return replace(state, lost=lost)
 
 
 def _drain_changed(state: RunState, event: Event) -> RunState:

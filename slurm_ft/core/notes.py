@@ -91,8 +91,11 @@ def repeats(text: str, sync_steps: int) -> Note:
 
 
 def regroup(text: str) -> Note:
-    """Restarts the Lighthouse, and so its join timeout. Once that has expired for a waiting replica, the next to
-    arrive would complete a majority of three, and the third would miss the quorum in turn."""
+    """Restarts the Lighthouse, and so its join timeout.
+
+    Once that has expired for a waiting replica, the next to arrive would complete a majority of three, and the third
+    would miss the quorum in turn.
+    """
     return {"text": text, "regroup": True}
 
 

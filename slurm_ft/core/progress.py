@@ -28,8 +28,10 @@ MIN_RECORDED_AGE = 0.5
 
 
 def record_interval(minimum: float, steady_for: float) -> float:
-    """Returns the seconds between progress records after `steady_for` seconds without incidents. The interval grows so
-    that the log stays detailed around failures, yet a month of it can be read in a second."""
+    """Returns the seconds between progress records after `steady_for` seconds without incidents.
+
+    The interval grows so that the log stays detailed around failures, yet a month of it can be read in a second.
+    """
     return min(LONGEST_INTERVAL, max(minimum, steady_for / 4))
 
 

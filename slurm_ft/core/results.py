@@ -21,8 +21,10 @@ NO_RESULT = (
 
 
 def finished_step(state: RunState) -> int:
-    """Returns the highest sync step that a finished replica committed. A replica that restarted just before the end may
-    finish alone at a lower one."""
+    """Returns the highest sync step that a finished replica committed.
+
+    A replica that restarted just before the end may finish alone at a lower one.
+    """
     return max((replica.committed or 0 for replica in state.replicas if replica.has_finished), default=0)
 
 

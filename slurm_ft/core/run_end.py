@@ -179,8 +179,9 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
 
 
 def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
-    """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
-    infrastructure error never gets it.
+    """Returns the exit code and message of a failed run.
+
+    EXIT_PERMANENT cancels the run's later jobs, so a known infrastructure error never gets it.
 
     EXIT_PERMANENT marks a rank's refusal to continue, or a crash loop: no failed replica has ever made progress, or
     most replicas kept failing in the same way.

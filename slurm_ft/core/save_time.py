@@ -64,8 +64,10 @@ class _Changes:
 
     @property
     def seconds(self) -> float:
-        """The usual time between changes in the slowest replica, or 0. A replica's first intervals may include startup
-        and compilation, so they count only while no replica has more."""
+        """The usual time between changes in the slowest replica, or 0.
+
+        A replica's first intervals may include startup and compilation, so they count only while no replica has more.
+        """
         samples = [times.steps for times in self.times.values() if times.steps]
         reliable = [steps for steps in samples if len(steps) >= MIN_SAMPLES]
         return max(map(median_low, reliable or samples), default=0.0)

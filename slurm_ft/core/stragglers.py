@@ -77,8 +77,11 @@ class SampleWindow(Generic[K]):
         self._cached_at = float("-inf")
 
     def add(self, key: K, t: float, share: float) -> None:
-        """Adds a sample. It is compared only with recent samples of the peers, because all of them may slow down for a
-        while, for example during a restart."""
+        """Adds a sample.
+
+        It is compared only with recent samples of the peers, because all of them may slow down for a while, for example
+        during a restart.
+        """
         previous, _ = self._newest.get(key, (t, 0.0))
         self._newest[key] = t, share
         interval = t - previous
@@ -145,8 +148,10 @@ class Links:
         self._senders.setdefault(destination, set()).add(source)
 
     def best(self, host: str, now: float) -> float | None:
-        """Returns the busy share of the node's best link, taking the worse direction of each. Ignores links that leave
-        the run, such as to a file server."""
+        """Returns the busy share of the node's best link, taking the worse direction of each.
+
+        Ignores links that leave the run, such as to a file server.
+        """
         shares: dict[str, float] = {}
         for own_address in self._addresses.get(host, ()):
             for address, share in self._recent_links(own_address, since=now - self._span):

@@ -131,8 +131,10 @@ def _evaluation_wait(policy: Policy) -> float:
 
 
 def _longest_pause(policy: Policy) -> float:
-    """Returns how long the run may pause below `min_replicas`. The survivors must not time out meanwhile, because they
-    hold the only copies of the training state."""
+    """Returns how long the run may pause below `min_replicas`.
+
+    The survivors must not time out meanwhile, because they hold the only copies of the training state.
+    """
     return max(policy.outage_timeout, policy.reconnect_timeout) if policy.min_replicas > 1 else 0.0
 
 

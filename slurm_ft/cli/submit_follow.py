@@ -13,7 +13,7 @@ import click
 from slurm_ft.control import commands as control
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head import requeue
-from slurm_ft.head.requeue import wait_for_next_job, wait_for_resume
+from slurm_ft.head.continuation import wait_for_next_job, wait_for_resume
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.following import POLL_SECONDS, follow

@@ -279,7 +279,7 @@ class Cancellation:
 def pending_job(paths: RunPaths, status: RunStatus) -> str:
     """Returns the job that a run waits for, or "". If Slurm has not responded, the run folder has to tell."""
     if status.queue_error and status.ended is not None:
-        return requeue.next_job(paths, status.job_id, status.ended)
+        return requeue.next_job(paths, status.job_id, status.ended) or ""
     return status.queued.job_id if status.queued else ""
 
 

@@ -22,18 +22,26 @@ STATE = re.compile(r"\(\w+\)|_\*")
 AFTEROK = re.compile(r"\bafterok:(\d+(?:_\d+)?)(?=$|[,?])")
 
 
-def redirected(dependency: str, earlier: Collection[str], job_id: str, kind: str = "afterok") -> str:
-    """Returns a dependency that waits for `job_id` in place of the `earlier` jobs, or '' if it names none."""
+def redirected(dependency: str, earlier: Collection[str], job_id: str, kind: str = "afterok") -> str | None:
+    """Returns a dependency that waits for `job_id` in place of the `earlier` jobs, or None if it names none."""
+
+    def redirect(found: re.Match[str]) -> str:
+        return f"{kind}:{job_id}" if found[1] in earlier else found[0]
+
     before = STATE.sub("", dependency)
-    after = AFTEROK.sub(lambda found: f"{kind}:{job_id}" if found[1] in earlier else found[0], before)
-    return after if after != before else ""
+    after = AFTEROK.sub(redirect, before)
+    return after if after != before else None
 
 
 def pass_on(chain: Sequence[str], job_id: str, client: SlurmClient) -> None:
     """Makes the user's jobs that wait for an earlier job of the chain wait for `job_id`, as far as Slurm responds."""
-    earlier = chain[: chain.index(job_id)] if job_id in chain else ()
+    if job_id not in chain[1:]:
+        return
+    earlier = chain[: chain.index(job_id)]
     with contextlib.suppress(SlurmFTError):
-        waiting = client.dependencies() if earlier else {}
-        for job, dependency in () if isinstance(waiting, Unreachable) else waiting.items():
+        waiting = client.dependencies()
+        if isinstance(waiting, Unreachable):
+            return
+        for job, dependency in waiting.items():
             if new := redirected(dependency, earlier, job_id):
                 client.set_dependency(job, new)

@@ -198,6 +198,7 @@ class Head:
         return child.watched is not None and time.monotonic() - child.started > CONTROLLER_START_TIMEOUT
 
     async def _require_address(self) -> None:
+        """Waits for the first Lighthouse to publish its address. Raises LaunchError if it does not."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._policy.launch_timeout):
                 await self._wait_for_address()
@@ -248,7 +249,10 @@ class Head:
             if code == EXIT_DEPOSED:
                 raise Deposed
             has_crashed = code < 0 or code == EXIT_CRASHED
-            has_begun = has_begun or has_crashed or await asyncio.to_thread(self._controller_held_lease)
+            if has_crashed:
+                has_begun = True
+            elif not has_begun:
+                has_begun = await asyncio.to_thread(self._controller_held_lease)
             if not has_begun:
                 return code
             self._renewer = Renewer.CONTROLLER
@@ -262,7 +266,7 @@ class Head:
 
         Raises Deposed if another head has taken over meanwhile, because the job must then go on.
         """
-        renewals = LeaseHolder(self._lease).keep_renewed(lambda: True, lambda: None)
+        renewals = LeaseHolder(self._lease).keep_renewed(lambda: True, lambda: None)  # no controller renews it now
         self._tasks.append(asyncio.ensure_future(renewals))
         await asyncio.to_thread(store_held_states, self._paths, self._policy)
         self._raise_if_deposed()

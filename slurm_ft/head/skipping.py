@@ -5,13 +5,13 @@ An array task that finds the run finished by another task exits with code 0, unl
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_DONE, SlurmFTError
-from slurm_ft.head.requeue import FINISHED, is_requeued, summarize_last_session
+from slurm_ft.head.requeue import FINISHED, is_requeued
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.event_log import read
@@ -30,7 +30,8 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
     """Returns why a later job of a chain, an array task or a requeued job must not start the program, or None."""
     is_later_link = environ.get(env.CHAIN, "") not in ("", "1")  # the first job of a chain may restart a finished run
     other_task = _other_task(paths, environ)
-    if not (is_later_link or other_task or is_requeued(environ)):
+    is_automatic_restart = is_later_link or is_requeued(environ)
+    if not is_automatic_restart and other_task is None:
         return None
     if not is_later_link and paths.paused.exists() and _is_last_run(paths, environ):
         return None
@@ -40,7 +41,7 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
     if other_task and code == EXIT_DONE:
         finished = f"task {other_task} has finished the run in {paths.root}, so this task does not start the program"
         return Skip(code, f"{finished}. Tasks that share a run folder are a chain; {OWN_FOLDER_HINT}")
-    if code in FINISHED and (is_later_link or is_requeued(environ)):
+    if code in FINISHED and is_automatic_restart:
         return Skip(code, f"the run in {paths.root} has ended already, with exit code {code}, so it is skipped")
     if is_later_link and summarize_last_session(read(paths.events), code).stopped:  # scancel had failed
         stopped = f"the run was stopped by the user, with exit code {code}"
@@ -55,16 +56,21 @@ def _is_last_run(paths: RunPaths, environ: Mapping[str, str]) -> bool:
     return last.root == paths.root and not RunPaths(f"{last.root}.2").session.exists()
 
 
-def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str:
+def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str | None:
     """Returns the array task that has used the folder last, if this job is a task that would continue its run.
 
     A new array of several tasks is a new submission, which may train a finished run for more steps.
     """
     index = environ.get("SLURM_ARRAY_TASK_ID")
-    previous = ""
-    with contextlib.suppress(SlurmFTError):
-        previous = Session.read(paths).task if index else ""
+    if not index:
+        return None
+    try:
+        previous = Session.read(paths).task
+    except SlurmFTError:
+        return None
     array, _, previous_index = previous.partition("_")
+    if not previous or previous_index == index:
+        return None
     has_several_tasks = environ.get("SLURM_ARRAY_TASK_MIN") != environ.get("SLURM_ARRAY_TASK_MAX")
     is_new_submission = has_several_tasks and array != environ.get("SLURM_ARRAY_JOB_ID")
-    return "" if previous_index == index or is_new_submission else previous
+    return None if is_new_submission else previous

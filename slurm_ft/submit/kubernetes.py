@@ -24,8 +24,9 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.head.head import HeadLocation, print_status
 from slurm_ft.head.headless import record_end
-from slurm_ft.head.requeue import RESUBMIT, summarize_last_session
+from slurm_ft.head.requeue import RESUBMIT
 from slurm_ft.head.session import open_run, release_run, run_head, supervise_run
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import KEYS_DIR, SECRET_DIR

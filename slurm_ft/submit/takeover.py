@@ -27,7 +27,7 @@ from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, RunFailed, SlurmFTError
 from slurm_ft.head.dependents import redirected
 from slurm_ft.head.head import HeadLocation, print_status
 from slurm_ft.head.headless import record_end, store_held_states
-from slurm_ft.head.requeue import REQUEUE_TRIES, requeue_or_end, retry_unreachable
+from slurm_ft.head.requeue import RetryBudget, requeue_or_end
 from slurm_ft.head.session import release_run, run_head
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
@@ -63,7 +63,7 @@ def end_job(job_id: str) -> None:
 def release_dependents(job_id: str, log: Callable[[str], None]) -> None:
     """Lets the jobs that wait for this job's success start, although it will end as cancelled."""
     client = SlurmClient()
-    waiting = retry_unreachable(client.dependencies, iter(range(REQUEUE_TRIES - 1)))
+    waiting = RetryBudget().call(client.dependencies)
     if isinstance(waiting, Unreachable):
         log(f"jobs with --dependency=afterok:{job_id} cannot be released: {waiting.reason}")
         return

@@ -12,7 +12,7 @@ from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
-from slurm_ft.head import requeue
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.observe import explain, report, results, status
@@ -147,13 +147,13 @@ def test_a_checkpoint_at_a_stop_counts_as_saved():
     world.take(Kind.SAVE_ENDED, id="s", complete=False, why="no rank responded")
     assert results.stop_lines(Ledger(world.recorded))[0].startswith("nothing was saved")
     unsaved = list(world.recorded)
-    assert requeue.summarize_last_session(2 * unsaved, 75).idle == 1
+    assert summarize_last_session(2 * unsaved, 75).idle == 1
     world.report(0, "")
     world.settle()
     ledger = Ledger(world.recorded)
     (line,) = results.stop_lines(ledger)
     assert line.startswith("just-in-time checkpoint (training step 7)")
-    assert requeue.summarize_last_session(unsaved + world.recorded, 75).idle == 0
+    assert summarize_last_session(unsaved + world.recorded, 75).idle == 0
     assert not ledger.checkpoints.results()
     snapshot = status.from_ledger(ledger, world.now)
     explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot, ledger)
@@ -183,8 +183,8 @@ def test_a_state_in_memory_is_no_progress_and_no_point_to_resume_from():
     unsaved = list(world.recorded)
     world.tracker.uses_keepers = lambda: True
     world.report(0, "")
-    assert requeue.summarize_last_session(unsaved + world.recorded, 75).idle == 1
+    assert summarize_last_session(unsaved + world.recorded, 75).idle == 1
     assert not results.jit_lines(Ledger(world.recorded))
     world.take(Kind.JIT_STORED, 0, attempt=1, step=7, complete=True)
-    assert requeue.summarize_last_session(unsaved + world.recorded, 75).idle == 0
+    assert summarize_last_session(unsaved + world.recorded, 75).idle == 0
     assert results.jit_lines(Ledger(world.recorded))

@@ -4,7 +4,7 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.transitions import fold
-from slurm_ft.head import requeue
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.observe.ledger import Ledger
 from tests.support.world import World
 
@@ -26,7 +26,7 @@ def test_only_a_user_stop_prevents_the_requeue(data, by_user):
         Event(1002.0, Kind.STOP_REQUESTED, None, {**data, "code": 143}),
     ]
     assert fold(events).stop_code == (143 if by_user else 75)
-    assert requeue.summarize_last_session(events, 143).stopped is by_user
+    assert summarize_last_session(events, 143).stopped is by_user
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from slurm_ft.core import network_faults
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.transitions import fold
-from slurm_ft.head.requeue import summarize_last_session
+from slurm_ft.head.session_ending import summarize_last_session
 
 TIMEOUT = {"what": "Watchdog caught collective operation timeout", "signal": "SIGABRT"}
 STUCK = {"what": "hang: training did not start", "hung": True}

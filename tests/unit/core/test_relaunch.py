@@ -7,7 +7,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
-from slurm_ft.head.requeue import summarize_last_session
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.observe.event_lines import EventFormatter
 
 POLICY = Policy(min_replicas=2)

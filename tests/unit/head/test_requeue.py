@@ -13,7 +13,9 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.head import requeue
-from slurm_ft.head.requeue import RequeuePlan, SessionEnding, wait_for_next_job, wait_for_resume
+from slurm_ft.head.continuation import wait_for_next_job, wait_for_resume
+from slurm_ft.head.requeue import RequeuePlan
+from slurm_ft.head.session_ending import SessionEnding, summarize_last_session
 from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.event_log import EventLog
@@ -77,10 +79,10 @@ def event(kind: Kind, **data: Any) -> Event:
 def test_sessions_without_progress_are_counted_from_the_last() -> None:
     start = event(Kind.RUN_STARTED)
     moved = event(Kind.PROGRESSED)
-    assert requeue.summarize_last_session([start, moved, start, start], 75).idle == 2
-    assert requeue.summarize_last_session([start, start, moved], 75).idle == 0
+    assert summarize_last_session([start, moved, start, start], 75).idle == 2
+    assert summarize_last_session([start, start, moved], 75).idle == 0
     assert (
-        requeue.summarize_last_session([start, event(Kind.STOP_REQUESTED, reason_code="user_stop"), start], 75).reason
+        summarize_last_session([start, event(Kind.STOP_REQUESTED, reason_code="user_stop"), start], 75).reason
         is Reason.OTHER
     )
 
@@ -106,7 +108,7 @@ def test_session_without_a_higher_step_or_checkpoint_is_idle(
         log += [event(Kind.RUN_STARTED), event(Kind.PROGRESSED)]
         log += [event(Kind.PROGRESS, step=first), event(Kind.PROGRESS, step=last)]
         log += [event(Kind.SAVE_ENDED, complete=saves)]
-    end = requeue.summarize_last_session(log, 75)
+    end = summarize_last_session(log, 75)
     assert end.idle == idle
     assert requeue.plan(end, (), job(), True, "12").requeue is (idle < 2)
 
@@ -145,7 +147,7 @@ def session_of(story: str) -> list[Event]:
 )
 def test_repeated_work_is_no_progress(stories: list[str], idle: int) -> None:
     log = [each for story in stories for each in session_of(story)]
-    assert requeue.summarize_last_session(log, 75).idle == idle
+    assert summarize_last_session(log, 75).idle == idle
 
 
 def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
@@ -155,15 +157,15 @@ def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
     start = at(0.0, Kind.RUN_STARTED)
     ranks = at(1.0, Kind.RANKS_STARTED)
     end = at(5000.0, Kind.STEP_EXITED)
-    assert requeue.summarize_last_session([start, ranks, end], 75).idle == 0
-    assert requeue.summarize_last_session([start, ranks, at(60.0, Kind.STEP_EXITED)], 75).idle == 1
+    assert summarize_last_session([start, ranks, end], 75).idle == 0
+    assert summarize_last_session([start, ranks, at(60.0, Kind.STEP_EXITED)], 75).idle == 1
     waited = [start, ranks, at(2.0, Kind.MEMBER), end]  # with torchft, for peers that never came
-    assert requeue.summarize_last_session(waited, 75).idle == 1
+    assert summarize_last_session(waited, 75).idle == 1
 
 
 def test_user_stop_overrides_the_time_limit_warning() -> None:
     near = event(Kind.STOP_REQUESTED, why="the time limit or a preemption is near")
-    assert requeue.summarize_last_session(
+    assert summarize_last_session(
         [event(Kind.RUN_STARTED), near, event(Kind.STOP_REQUESTED, reason_code="user_stop")], 143
     ) == SessionEnding(143, Reason.USER_STOP, 1)
 
@@ -281,7 +283,7 @@ def test_saving_the_same_step_again_is_no_progress(steps: tuple[int, ...], idle:
     for step in steps:
         trained = event(Kind.PROGRESSED), event(Kind.PROGRESS, step=step)
         events += [event(Kind.RUN_STARTED), *trained, event(Kind.JIT_ENDED, complete=True, step=step), LOST]
-    assert requeue.summarize_last_session(events, 75).idle == idle
+    assert summarize_last_session(events, 75).idle == idle
 
 
 @pytest.mark.parametrize(

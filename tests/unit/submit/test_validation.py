@@ -210,8 +210,8 @@ def test_later_job_of_a_failed_chain_does_not_succeed(tmp_path):
         ("afterok:5(unfulfilled)", "afterok:7"),
         ("afterok:6(failed),afterok:3_*(unfulfilled)", "afterok:7,afterok:3"),
         ("afterany:9(unfulfilled)?afterok:5(failed)", "afterany:9?afterok:7"),
-        ("afterany:5(unfulfilled)", ""),
-        ("afterok:55(unfulfilled),afternotok:5(unfulfilled)", ""),
+        ("afterany:5(unfulfilled)", None),
+        ("afterok:55(unfulfilled),afternotok:5(unfulfilled)", None),
     ],
 )
 def test_only_a_wait_for_the_chains_success_is_passed_on(dependency, expected):

@@ -341,7 +341,7 @@ class Agent:
     async def _provide_keeper(self, rank: int, attempt: int, lasting: bool) -> None:
         path = await self._keeper.get(lasting)
         if attempt == self._attempt.number:
-            self._socket.send(rank, {"type": "keeper", "path": path, "lasting": lasting})
+            self._socket.send(rank, {"type": "keeper", "path": path or "", "lasting": lasting})
 
     def _warn(self, attempt: int, key: str, text: str) -> None:
         self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": key, "text": text})

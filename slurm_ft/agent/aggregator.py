@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, cast
+from typing import cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
 from slurm_ft.core.phases import CHECKPOINT, EVAL, STEPLESS_PHASES, TRAIN, is_announcement
@@ -74,13 +74,18 @@ class _RankState:
     nonfinite_steps: deque[int | None] = field(default_factory=lambda: deque(maxlen=64))
 
     @property
+    def has_reported_steps(self) -> bool:
+        if self.votes:
+            return True
+        return self.step_times is not None and bool(self.step_times.steps)
+
+    @property
     def has_trained(self) -> bool:
-        return bool(self.votes or self.optimizer_steps or (self.step_times and self.step_times.steps))
+        return self.has_reported_steps or bool(self.optimizer_steps)
 
     @property
     def is_past_startup(self) -> bool:
-        has_reported = bool(self.votes or (self.step_times and self.step_times.steps))
-        return has_reported or self.optimizer_steps > STARTUP_STEPS
+        return self.has_reported_steps or self.optimizer_steps > STARTUP_STEPS
 
     def on_step(self, step: int, at: float) -> None:
         if self.healed_in is None:
@@ -96,17 +101,31 @@ class _RankState:
         self.at = at
         self.reported = False
 
-    def on_metrics(self, loss: Any, tokens: Any) -> None:
+    def on_metrics(self, loss: object, tokens: object) -> None:
         """Stores the values that are numbers. They are sent only together with a step."""
-        is_outdated = self.weights is _Weights.JUST_HEALED and self.healed_in in (None, self.step)
-        if is_outdated or self.weights is _Weights.INITIAL:
-            loss = None
-        if isinstance(loss, int | float):
+        if isinstance(loss, int | float) and self._has_current_weights():
+            self.loss = loss
             self.loss_step = self.step
-        for name, value in (("loss", loss), ("tokens", tokens)):
-            if isinstance(value, int | float):
-                setattr(self, name, value)
-                self.reported = self.step is None
+            self.reported = self.step is None
+        if isinstance(tokens, int | float):
+            self.tokens = cast(int, tokens)  # a float is passed on as it is
+            self.reported = self.step is None
+
+    def _has_current_weights(self) -> bool:
+        """Returns whether the current step's loss comes from the weights of the run's model."""
+        if self.weights is _Weights.JUST_HEALED:
+            return self.healed_in not in (None, self.step)
+        return self.weights is _Weights.CURRENT
+
+    def on_vote(self, committed: bool) -> None:
+        """Counts a commit vote. A retry covers the same training steps as the vote before it."""
+        if not self.retrying:
+            self.steps_voted_on = max(1, self.steps_since_commit)
+        self.steps_since_commit = 0
+        self.retrying = False
+        self.votes += 1
+        if committed and self.weights is _Weights.INITIAL:
+            self.weights = _Weights.CURRENT
 
     def record_step(self, now: float) -> None:
         if self.step_times is None:
@@ -246,18 +265,25 @@ class ReportAggregator:
     def heartbeat_fields(self) -> RankActivity:
         """Returns the summary of rank activity for the next heartbeat, and clears the timing samples."""
         ranks = self._ranks.values()
-        intervals = next((state.step_times.usual for state in ranks if state.step_times), None)
         asking = {rank for rank, at in self._asked_at.items() if time.monotonic() - at < ASK_LIFETIME}
         activity: RankActivity = {
             "waits": len(self.waiting | asking),
             "asks": len(asking),
             "pace": self._take_timings(),
             "optimizer_steps": max((state.optimizer_steps for state in ranks), default=0),
-            "report_seconds": round(median(intervals), 3) if intervals else 0.0,
+            "report_seconds": self._usual_report_seconds(),
         }
         if self.batching and self.quorum_id is not None:
             activity["quorum_id"] = self.quorum_id
         return activity
+
+    def _usual_report_seconds(self) -> float:
+        """Returns the median time between the steps of the first rank that reports any, or 0."""
+        for state in self._ranks.values():
+            if state.step_times:
+                intervals = state.step_times.usual
+                return round(median(intervals), 3) if intervals else 0.0
+        return 0.0
 
     def _take_timings(self) -> Packet:
         """Merges and clears the ranks' timing samples, keeping the maximum of each metric and network link."""
@@ -291,7 +317,7 @@ class ReportAggregator:
             return 1
         elapsed = max(time.monotonic() - self._first_vote, self.heartbeat_interval)
         steps = HEARTBEATS_PER_WEIGHT_REPORT * self.heartbeat_interval * self._votes / elapsed
-        return 1 << (max(1, round(steps)) - 1).bit_length()
+        return _next_power_of_two(max(1, round(steps)))
 
     def _on_progress(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
         phase = truncate(str(packet.get("phase") or ""), MAX_PHASE_LENGTH)
@@ -362,32 +388,34 @@ class ReportAggregator:
         return self._phase != before
 
     def _on_commit(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
-        if not state.retrying:
-            state.steps_voted_on = max(1, state.steps_since_commit)
-        retrying = state.retrying
-        lost = state.steps_voted_on
-        state.steps_since_commit = 0
-        state.retrying = False
-        state.votes += 1
+        is_retry = state.retrying
         committed = packet.get("committed") is True
-        if committed and state.weights is _Weights.INITIAL:
-            state.weights = _Weights.CURRENT
+        state.on_vote(committed)
         if state.step is None:
             state.record_step(time.monotonic() - origin["age"])
         self._votes = max(self._votes, state.votes)
-        self._first_vote = self._first_vote or time.monotonic()
-        if state.phase == CHECKPOINT and committed:
-            state.phase = TRAIN  # a commit implies this, and the controller assumes the same
-            self._update_host_phase(state)
-        elif state.phase == EVAL and committed:  # the script has not reported the end, and peers must not wait for it
-            self._on_phase(state, TRAIN, origin)
+        if not self._first_vote:
+            self._first_vote = time.monotonic()
+        if committed:
+            self._return_to_training(state, origin)
         if origin["rank"] != 0:  # all ranks of a replica report the same vote
             return
-        can_batch = not retrying and isinstance(packet.get("step"), int)
+        can_batch = not is_retry and isinstance(packet.get("step"), int)
         if self.batching and can_batch:
-            commit = self._single_commit(state, packet, time.monotonic() - origin["age"], lost)
+            commit = self._single_commit(state, packet, time.monotonic() - origin["age"], state.steps_voted_on)
             self.batch(commit, self.attempt, state.votes)
-            return
+        else:
+            self._send_vote(state, packet, origin, is_retry)
+
+    def _return_to_training(self, state: _RankState, origin: RankOrigin) -> None:
+        """Ends a rank's checkpoint or evaluation phase, because it has committed."""
+        if state.phase == CHECKPOINT:
+            state.phase = TRAIN  # the controller assumes the same, so it needs no report
+            self._update_host_phase(state)
+        elif state.phase == EVAL:  # the script has not reported the end, and peers must not wait for it
+            self._on_phase(state, TRAIN, origin)
+
+    def _send_vote(self, state: _RankState, packet: Packet, origin: RankOrigin, is_retry: bool) -> None:
         vote: Commit = {
             "type": "commit",
             "attempt": self.attempt,
@@ -399,11 +427,11 @@ class ReportAggregator:
             "train_step": state.step,
             "loss": state.loss,
             "tokens": state.tokens,
-            "lost": lost,
+            "lost": state.steps_voted_on,
         }
         if state.loss_step is not None and state.loss_step != state.step:
             vote["loss_step"] = state.loss_step
-        if retrying:
+        if is_retry:
             vote["again"] = True
         self.send(vote)
 
@@ -418,6 +446,9 @@ class ReportAggregator:
             self._error = None
         self._progress_in_commits = True
         source = self._loss_source(state)
+        last_loss = None
+        if source.loss is not None and source.loss_step is not None:
+            last_loss = source.loss_step, source.loss
         return Commits(
             first=step,
             last=step,
@@ -428,14 +459,24 @@ class ReportAggregator:
             train=None if state.step is None else (state.step, state.step),
             lost=lost,
             loss=source.loss,
-            last_loss=None if source.loss is None or source.loss_step is None else (source.loss_step, source.loss),
+            last_loss=last_loss,
             tokens=state.tokens,
             error=error,
         )
 
     def _loss_source(self, first: _RankState) -> _RankState:
         """Returns `first`, or else any other rank with a loss: only the last pipeline stage knows it."""
-        return next((state for state in (first, *self._ranks.values()) if state.loss is not None), first)
+        for state in (first, *self._ranks.values()):
+            if state.loss is not None:
+                return state
+        return first
+
+    def _tokens(self, first: _RankState) -> int | None:
+        """Returns the token count of `first`, or else of any other rank that has reported one."""
+        for state in (first, *self._ranks.values()):
+            if state.tokens is not None:
+                return state.tokens
+        return None
 
     def step_of(self, rank: int) -> int | None:
         return self._ranks[rank].step if rank in self._ranks else None
@@ -449,16 +490,21 @@ class ReportAggregator:
             error = self._error
             self._error = None
             self.send(error)
-        pending = [(rank, state) for rank, state in self._ranks.items() if not state.reported]
+        self._flush_progress(last)
+        self._flush_checksums()
+
+    def _flush_progress(self, last: bool) -> None:
+        pending = {rank: state for rank, state in self._ranks.items() if not state.reported}
         commits_suffice = self._progress_in_commits and not self._total_is_unsent and not last
         if pending and not commits_suffice:
             self._samples += 1
-            rank, newest = max(pending, key=lambda item: (item[1].step, item[1].at))
             self._total_is_unsent = False
-            self.send(self._sample(rank, newest))
-            for _, state in pending:
+            self._send_newest(pending)
+            for state in pending.values():
                 state.reported = True
         self._progress_in_commits = False
+
+    def _flush_checksums(self) -> None:
         checksums = self._checksums
         self._checksums = {}
         for (quorum_id, step), ranks in checksums.items():
@@ -467,9 +513,14 @@ class ReportAggregator:
             )
 
     def resend_progress(self) -> None:
-        known = [(rank, state) for rank, state in self._ranks.items() if state.step is not None]
+        known = {rank: state for rank, state in self._ranks.items() if state.step is not None}
         if known:
-            self.send(self._sample(*max(known, key=lambda item: (item[1].step, item[1].at))))
+            self._send_newest(known)
+
+    def _send_newest(self, states: dict[int, _RankState]) -> None:
+        """Sends the progress of the rank that has got furthest."""
+        newest = max(states, key=lambda rank: (states[rank].step, states[rank].at))
+        self.send(self._sample(newest, states[newest]))
 
     def _sample(self, rank: int, state: _RankState) -> Progress:
         source = self._loss_source(state)
@@ -480,7 +531,7 @@ class ReportAggregator:
             "age": time.monotonic() - state.at,
             "step": state.step,
             "loss": source.loss,
-            "tokens": next((each.tokens for each in (state, *self._ranks.values()) if each.tokens is not None), None),
+            "tokens": self._tokens(state),
         }
         if source.loss_step is not None and source.loss_step != state.step:
             sample["loss_step"] = source.loss_step
@@ -491,6 +542,11 @@ class ReportAggregator:
         if state.stride is not None:
             sample["stride"] = state.stride
         return sample
+
+
+def _next_power_of_two(number: int) -> int:
+    """Returns the smallest power of two that is at least `number`."""
+    return 1 << (number - 1).bit_length()
 
 
 def _select(packet: Packet, *names: str) -> Packet:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Set
+from typing import NamedTuple
 
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.core.events import get_int, get_number
@@ -20,6 +21,13 @@ from slurm_ft.wire.protocol import JitReport, JitResult, JitState, Packet, Write
 ACK_TIMEOUT = 5.0
 """Seconds for a rank to respond to the command. A frozen rank, or one whose GIL is held, never does."""
 POLL_INTERVAL = 0.01
+
+
+class _Writer(NamedTuple):
+    """When a writing rank was last heard from (monotonic seconds), and how long it may stay silent."""
+
+    heard_at: float
+    timeout: float
 
 
 class JitWrites:
@@ -51,7 +59,7 @@ class JitWrites:
         self._on_change = on_change
         self._armed: set[int] = set()
         self._listening: set[int] = set()
-        self._writers: dict[int, tuple[float, float]] = {}  # when each rank was last heard, and its timeout
+        self._writers: dict[int, _Writer] = {}  # by rank
         self._result: JitResult | None = None  # the best one of this round
         self._round = 0
         self._requested = False  # the agent has asked for the checkpoint, and will stop the ranks after it
@@ -107,7 +115,10 @@ class JitWrites:
             command: WriteJit = {"type": "jit", "to_storage": to_storage}
             if rank in signalled:
                 command["signal"] = True
-            if self._is_alive(rank) and self._socket.send(rank, command) and rank not in self._writers:
+            if not self._is_alive(rank):
+                continue
+            was_sent = self._socket.send(rank, command)
+            if was_sent and rank not in self._writers:
                 self._expect(rank, min(ACK_TIMEOUT, self._stall_timeout))
         self._armed.clear()
         self._listening.clear()
@@ -131,7 +142,7 @@ class JitWrites:
 
     def _expect(self, rank: int, timeout: float) -> None:
         """Counts a rank as writing, and gives it `timeout` seconds for its next packet."""
-        self._writers[rank] = time.monotonic(), timeout
+        self._writers[rank] = _Writer(time.monotonic(), timeout)
         if self._idle.is_set():
             self._idle.clear()
             self._send(None)
@@ -142,11 +153,11 @@ class JitWrites:
             self._socket.drain(rank)  # a result that is still unread must not count as a death or a stall
             if rank not in self._writers:
                 continue
-            heard, timeout = self._writers[rank]
+            writer = self._writers[rank]
             if not self._is_alive(rank):
                 self._fail(rank, f"rank {rank} exited before it had finished")
-            elif time.monotonic() - heard > timeout:
-                self._fail(rank, f"rank {rank} made no progress for {timeout:g} s")
+            elif time.monotonic() - writer.heard_at > writer.timeout:
+                self._fail(rank, f"rank {rank} made no progress for {writer.timeout:g} s")
         if self._writers:
             asyncio.get_running_loop().call_later(POLL_INTERVAL, self._give_up_dead_or_stalled)
 
@@ -154,6 +165,7 @@ class JitWrites:
         self._finish(rank, {"step": None, "bytes": 0, "seconds": 0.0, "error": error})
 
     def _finish(self, rank: int, result: JitResult) -> None:
+        """Takes a rank's result. Reports the node's best result when it improves, and after the last writer."""
         self._armed.discard(rank)
         self._listening.discard(rank)
         self._writers.pop(rank, None)
@@ -183,4 +195,6 @@ def _precedence(result: JitResult) -> tuple[bool, bool]:
 
     One rank that has seen the complete checkpoint outweighs the errors of the others.
     """
-    return result["step"] is not None and not result["error"], bool(result["error"])
+    has_failed = bool(result["error"])
+    is_complete = result["step"] is not None and not has_failed
+    return is_complete, has_failed

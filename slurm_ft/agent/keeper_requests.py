@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
@@ -23,7 +23,10 @@ RESTART_TIMEOUT = 5.0
 
 
 class KeeperRequests:
-    """Once `wanted` is set, every heartbeat asks for keepers, so the request outlasts a controller restart."""
+    """Has this node's keeper started when a rank first asks for it.
+
+    Once `wanted` is set, every heartbeat asks for keepers, so the request outlasts a controller restart.
+    """
 
     def __init__(self, paths: RunPaths, spec: RunSpec, host: str, send_heartbeat: Callable[[], None]) -> None:
         self._paths = paths
@@ -37,24 +40,28 @@ class KeeperRequests:
         """False in an attempt that must not resume from the keeper."""
 
     def note_handover(self) -> None:
-        """Tells the controller of a checkpoint in the keeper. If that is lost, it looks at the next failure or stop."""
+        """Sends a heartbeat that reports a new checkpoint in the keeper.
+
+        A lost heartbeat is harmless: the controller also queries the keepers at the next failure or stop.
+        """
         self._has_handover = True
         self._send_heartbeat()
 
     def take_handover(self) -> bool:
+        """Returns whether the keeper has received a checkpoint since the last call."""
         has_handover = self._has_handover
         self._has_handover = False
         return has_handover
 
-    async def get(self, lasting: bool = False) -> str:
-        """Returns the socket path of this node's keeper once it listens, or '' if there will be none.
+    async def get(self, lasting: bool = False) -> str | None:
+        """Starts this node's keeper if necessary, and returns its socket path. Returns None if there will be none.
 
         With `lasting`, a keeper that would end with this agent's job step does not count.
         """
-        if not (self.allowed and self._spec.replica.on_demand_copies):
-            return ""
+        if not self.allowed or not self._spec.replica.on_demand_copies:
+            return None
         if lasting and not backend_of(self._spec.cluster).can_overlap_steps:
-            return ""
+            return None
         if not self.wanted:
             self.wanted = True
             self._start_deadline = time.monotonic() + START_TIMEOUT
@@ -62,10 +69,10 @@ class KeeperRequests:
         path = socket_path(self._paths.root, self._host)
         deadline = max(self._start_deadline, time.monotonic() + RESTART_TIMEOUT)
         while time.monotonic() < deadline:
-            with contextlib.suppress(OSError), await asyncio.to_thread(KeeperClient.connect, path, 0.0):
+            if await _is_listening(path):
                 return str(path)
             await asyncio.sleep(POLL_INTERVAL)
-        return ""
+        return None
 
     def _start(self) -> None:
         if backend_of(self._spec.cluster).can_overlap_steps:
@@ -75,3 +82,12 @@ class KeeperRequests:
             start_local_keeper(KeeperStepRequest(self._paths, (self._host,), 1, self._spec.policy.orphan_timeout))
         except LaunchError:
             self._start_deadline = 0.0
+
+
+async def _is_listening(path: Path) -> bool:
+    """Returns whether a keeper accepts connections at this socket."""
+    try:
+        with await asyncio.to_thread(KeeperClient.connect, path, 0.0):
+            return True
+    except OSError:
+        return False

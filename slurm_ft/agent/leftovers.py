@@ -20,7 +20,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent.shared_memory import SharedMemory
 from slurm_ft.agent.stale_locks import remove_lock
-from slurm_ft.run_folder.holdings import read_holdings
+from slurm_ft.run_folder.holdings import RankHoldings, read_holdings
 from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
@@ -83,8 +83,10 @@ def _match_older(pid: int, attempt: AttemptId, proc: Path) -> Leftover | None:
     number = variables.get(env.ATTEMPT, "")
     if not number.isdecimal() or int(number) == 0:
         return None  # attempt 0 is the zygote
-    other_replica = variables.get(env.REPLICA) != str(attempt.replica)
-    return _live_process(pid, proc) if other_replica or int(number) < attempt.number else None
+    is_same_replica = variables.get(env.REPLICA) == str(attempt.replica)
+    if is_same_replica and int(number) >= attempt.number:
+        return None
+    return _live_process(pid, proc)
 
 
 def _live_process(pid: int, proc: Path) -> Leftover | None:
@@ -100,11 +102,11 @@ def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = pr
             if _live_process(process.pid, proc) == process:
                 handle.send_signal(signal.SIGKILL)
     deadline = time.monotonic() + timeout
-    while alive := [process for process in alive if _live_process(process.pid, proc) == process]:
-        if time.monotonic() > deadline:
-            break
+    while True:
+        alive = [process for process in alive if _live_process(process.pid, proc) == process]
+        if not alive or time.monotonic() > deadline:
+            return alive
         time.sleep(POLL_INTERVAL)
-    return alive
 
 
 def sweep(attempt: AttemptId, memory: SharedMemory, timeout: float) -> SweepResult:
@@ -122,10 +124,12 @@ def release(attempt: AttemptId, memory: SharedMemory) -> list[str]:
     for holdings in read_holdings(attempt.run, attempt.replica, attempt.number):
         if holdings.host == attempt.host:
             memory.add_holdings(holdings)
-            locks += [lock.path for lock in holdings.locks.values() if remove_lock(lock)]
+            locks += _remove_locks(holdings)
             holdings.file.unlink(missing_ok=True)
-    files = memory.remove()
-    return ([f"removed {len(files)} leftover files from /dev/shm"] if files else []) + _describe_locks(locks)
+    done = []
+    if files := memory.remove():
+        done.append(f"removed {len(files)} leftover files from /dev/shm")
+    return done + _describe_locks(locks)
 
 
 def release_for_other_nodes(attempt: AttemptId, hosts: Collection[str]) -> list[str]:
@@ -135,12 +139,21 @@ def release_for_other_nodes(attempt: AttemptId, hosts: Collection[str]) -> list[
     """
     locks = []
     for holdings in read_holdings(attempt.run, attempt.replica, attempt.number):
-        removed = [lock.path for lock in holdings.locks.values() if remove_lock(lock)]
+        removed = _remove_locks(holdings)
         locks += removed
         # A lock that is not visible from here may be on that node's own disk, and the replica may return there.
         if holdings.host not in hosts and len(removed) == len(holdings.locks):
             holdings.file.unlink(missing_ok=True)
     return _describe_locks(locks)
+
+
+def _remove_locks(holdings: RankHoldings) -> list[str]:
+    """Removes a rank's lock files, and returns the paths of those that were removed."""
+    removed = []
+    for lock in holdings.locks.values():
+        if remove_lock(lock):
+            removed.append(lock.path)
+    return removed
 
 
 def _describe_locks(paths: list[str]) -> list[str]:

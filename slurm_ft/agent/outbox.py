@@ -28,6 +28,13 @@ MAX_REPORT_BYTES = MAX_MESSAGE_BYTES // 2
 """Leaves ample room for the fields that are added on the way."""
 
 
+class _Sent(NamedTuple):
+    """A report that the controller has not acknowledged, and when it was sent (monotonic seconds)."""
+
+    at: float
+    report: Report
+
+
 class _Batch(NamedTuple):
     commits: Commits
     attempt: int
@@ -39,7 +46,7 @@ class Outbox:
 
     def __init__(self, send: Callable[[Report], None]) -> None:
         self._send = send
-        self._unacknowledged: deque[tuple[float, Report]] = deque(maxlen=MAX_MESSAGES)
+        self._unacknowledged: deque[_Sent] = deque(maxlen=MAX_MESSAGES)
         self._batch: _Batch | None = None
         self._step_seconds = 0.0
         self.last = 0
@@ -50,7 +57,9 @@ class Outbox:
     @property
     def first(self) -> int:
         """The sequence number of the oldest message that can still be resent."""
-        return int(self._unacknowledged[0][1]["n"]) if self._unacknowledged else self.last + 1
+        if not self._unacknowledged:
+            return self.last + 1
+        return int(self._unacknowledged[0].report["n"])
 
     def add_commits(self, commits: Commits, attempt: int, votes: int) -> None:
         """Adds commits to the current batch. `votes` is the attempt's total number of commit votes, including these."""
@@ -59,26 +68,28 @@ class Outbox:
             merged = self._batch.commits.joined(commits, self._step_seconds)
         if merged is None:
             self.flush()
+            self._batch = _Batch(commits, attempt, votes)
         else:
             self._step_seconds = merged.step_seconds
-        self._batch = _Batch(merged or commits, attempt, votes)
+            self._batch = _Batch(merged, attempt, votes)
 
     def flush(self) -> None:
         """Sends the current batch of commits, if any."""
-        if self._batch:
-            commits, attempt, votes = self._batch
-            self._batch = None
-            self.send(
-                {
-                    "type": "commits",
-                    "attempt": attempt,
-                    "rank": 0,
-                    "votes": votes,
-                    "age": time.monotonic() - commits.ended,
-                    "seconds": commits.ended - commits.began,
-                    **cast(CommitRange, commits.to_data()),
-                }
-            )
+        if self._batch is None:
+            return
+        commits, attempt, votes = self._batch
+        self._batch = None
+        self.send(
+            {
+                "type": "commits",
+                "attempt": attempt,
+                "rank": 0,
+                "votes": votes,
+                "age": time.monotonic() - commits.ended,
+                "seconds": commits.ended - commits.began,
+                **cast(CommitRange, commits.to_data()),
+            }
+        )
 
     def send(self, message: Report) -> None:
         """Numbers a report and sends it, with its text truncated.
@@ -95,12 +106,12 @@ class Outbox:
         numbered["n"] = self.last
         if len(self._unacknowledged) == self._unacknowledged.maxlen:
             self.lost += 1
-        self._unacknowledged.append((time.monotonic(), numbered))
+        self._unacknowledged.append(_Sent(time.monotonic(), numbered))
         self._send(numbered)
 
     def acknowledge(self, n: int) -> None:
         """Discards the messages up to number `n`, which the controller has written to disk."""
-        while self._unacknowledged and self._unacknowledged[0][1]["n"] <= n:
+        while self._unacknowledged and self._unacknowledged[0].report["n"] <= n:
             self._unacknowledged.popleft()
 
     def resend(self) -> None:

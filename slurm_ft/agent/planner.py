@@ -62,6 +62,18 @@ class RankPlan:
     """The rank's usual log path, if that is only a link to `log`."""
 
 
+def _apptainer_mounts(environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that add slurm-ft's package to the mounts of a container that the command starts itself."""
+    names = ("APPTAINER_MOUNT", "SINGULARITY_MOUNT")
+    package = Path(HOOK_DIR).parents[1]
+    mounts = f"type=bind,src={package},dst={package},ro"
+    for name in names:
+        if environment.get(name):
+            mounts = f"{environment[name]}\n{mounts}"
+            break
+    return dict.fromkeys(names, mounts)
+
+
 @dataclass(frozen=True)
 class Planner:
     """Plans the ranks of the node `hosts[index]` of a replica.
@@ -85,7 +97,9 @@ class Planner:
     def preload(self) -> ZygoteSpec | None:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
-        modules = self._preload_steps() if replica.zygote and replica.hooks else ()
+        modules: tuple[str, ...] = ()
+        if replica.zygote and replica.hooks:
+            modules = self._preload_steps()
         if not modules and not replica.image:
             return None
         environment = self._zygote_environment()
@@ -171,10 +185,7 @@ class Planner:
         if not replica.image:  # in a container, the zygote does this
             environment = with_launcher_hook(environment)
         if re.search(r"\b(apptainer|singularity) ", " ".join(replica.command)):
-            package = Path(HOOK_DIR).parents[1]
-            names = ("APPTAINER_MOUNT", "SINGULARITY_MOUNT")
-            mounts = [environment[name] for name in names if environment.get(name)][:1]
-            environment |= dict.fromkeys(names, "\n".join([*mounts, f"type=bind,src={package},dst={package},ro"]))
+            environment |= _apptainer_mounts(environment)
         if self.index == 0 or replica.ranks_per_host > 1:
             return replace(plan, environment=environment)
         # A launcher would renumber the ranks, after which this rank's number and log belong to another node.
@@ -193,8 +204,10 @@ class Planner:
             numbers = list(range(len(self.bus_ids)))
         cpus = rank_cpus(sorted(allowed), devices, gpu_cpus, numbers, topology.core_of)
         if masks := parse_cpus(self.spec.host.rank_cpus):
-            # A mask that lies outside the job step's CPUs is ignored.
-            cpus = [(masks[n % len(masks)] & allowed) or default for n, default in enumerate(cpus)]
+            for local_rank in range(len(cpus)):
+                usable = masks[local_rank % len(masks)] & allowed
+                if usable:  # a mask that lies outside the job step's CPUs is ignored
+                    cpus[local_rank] = usable
         return cpus, bool(gpu_cpus)
 
     def _plans(
@@ -260,19 +273,52 @@ class Planner:
     def _environment(self, attempt: int, local_rank: int, first_host: str, port: int) -> dict[str, str]:
         """Returns the environment of one rank. Attempt 0 denotes the zygote."""
         replica = self.spec.replica
-        host = self.hosts[self.index]
-        rank = self.index * replica.ranks_per_host + local_rank
+        context = self._context(attempt, local_rank, first_host, port)
+        environ = self._node_environment(local_rank)
+        no_proxy_hosts = [*self.hosts, first_host]
+        environment = rank_environment(environ, context, replica.environment, no_proxy_hosts)
+        environment = self._staged.environment(environment)
+        if replica.image:
+            return drop_host_variables(environment, replica.environment)
+        return environment
+
+    def _node_environment(self, local_rank: int) -> dict[str, str]:
+        """Returns the agent's environment, with the rank's GPU, compile cache and network."""
+        overrides = self.spec.replica.environment
+        visible = visibility(os.environ, local_rank, self.platform)
+        environ = apply_visibility(os.environ, visible)
+        if self.compile_cache:
+            environ = self.compile_cache.variables(local_rank, {**environ, **overrides}) | environ
+        for name in (env.STATE_ADDRESS, env.GIVEN_UP_STEP):  # those of an outer run
+            environ.pop(name, None)
+        environ |= self.network.variables({**environ, **overrides})
+        return environ
+
+    def _encoded_preset(self) -> str:
+        """Returns the value of the preset's variable, which is empty in a run without a preset."""
+        replica = self.spec.replica
+        if not replica.preset.is_set:
+            return ""
         preset = asdict(replace(replica.preset, save_signal=replica.save_signal))
         preset["rehearse"] = replica.rehearse
         preset["require_protection"] = self.spec.policy.require_protection
         preset["force_resume"] = self.spec.force_resume
-        context = RankContext(
+        return json.dumps(preset)
+
+    def _context(self, attempt: int, local_rank: int, first_host: str, port: int) -> RankContext:
+        """Returns what a rank is told about its run. An empty string turns a feature off."""
+        replica = self.spec.replica
+        backend = backend_of(self.spec.cluster)
+        host = self.hosts[self.index]
+        rank = self.index * replica.ranks_per_host + local_rank
+        checks_layout = self.spec.layout in CHECKED and replica.hooks
+        return RankContext(
             run=str(self.paths.root),
             replica=self.replica,
             replicas=self.spec.replicas,
             min_replicas=self.spec.policy.min_replicas,
             saves=json.dumps({"every": self.spec.policy.save_every, "keep": self.spec.policy.keep_saves}),
-            preset=json.dumps(preset) if replica.preset.is_set else "",
+            preset=self._encoded_preset(),
             attempt=attempt,
             rank=rank,
             local_rank=local_rank,
@@ -289,27 +335,17 @@ class Planner:
             scratch=config.expand_path(self.spec.host.scratch, os.environ),
             keeper=str(socket_path(self.paths.root, host)) if replica.keeper != "off" else "",
             keeper_mode=replica.keeper,
-            nodes=tuple(self.hosts) if backend_of(self.spec.cluster).uses_slurm else (),
+            nodes=tuple(self.hosts) if backend.uses_slurm else (),
             restarts=self.spec.policy.in_place.restarts + self.spec.policy.step.restarts,
             tracked_as=self._tracked_as,
             jit_dir=self._jit_dir,
             adapters=replica.adapters and not replica.preset.is_set,
-            layout_check=self.spec.layout if self.spec.layout in CHECKED and replica.hooks else "",
+            layout_check=self.spec.layout if checks_layout else "",
             submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
             seed=self._seed,
             workdir=self._workdir,
             pinned=str(self.paths.pinned) if self._pins_files else "",
             zygotes=ADDRESS_PREFIX if self._learns_imports else "",
-            shares_machine=backend_of(self.spec.cluster).is_one_machine and self.spec.replicas * replica.hosts > 1,
+            shares_machine=backend.is_one_machine and self.spec.replicas * replica.hosts > 1,
             hooks=replica.hooks,
         )
-        visible = visibility(os.environ, local_rank, self.platform)
-        environ = apply_visibility(os.environ, visible)
-        no_proxy_hosts = [*self.hosts, first_host]
-        if self.compile_cache:
-            environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
-        for name in (env.STATE_ADDRESS, env.GIVEN_UP_STEP):  # those of an outer run
-            environ.pop(name, None)
-        environ |= self.network.variables({**environ, **replica.environment})
-        environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
-        return drop_host_variables(environment, replica.environment) if replica.image else environment

@@ -60,7 +60,9 @@ class Exit:
         if self.wrapper_runs:
             return f"rank {self.rank} died behind its wrapper"
         name = self.signal_name
-        return f"rank {self.rank} was killed by {name}" if name else f"rank {self.rank} exited with code {self.code}"
+        if name:
+            return f"rank {self.rank} was killed by {name}"
+        return f"rank {self.rank} exited with code {self.code}"
 
 
 class _Rank:
@@ -153,7 +155,9 @@ class Ranks:
         self._clearing = False  # from `clear` until the next `start`; exits are expected then, and not reported
         self._zygote_spec = zygote_spec
         self._zygote = self._start_zygote()
-        self._learned = LearnedZygotes(learning_environment) if learning_environment and not zygote_spec else None
+        self._learned: LearnedZygotes | None = None
+        if learning_environment and not zygote_spec:
+            self._learned = LearnedZygotes(learning_environment)
 
     def __bool__(self) -> bool:
         return bool(self._ranks or self._launched)
@@ -164,7 +168,8 @@ class Ranks:
 
     def _current(self) -> dict[int, _Rank]:
         """Returns the process of each rank. A task counts only while it has no launched ranks."""
-        return {n: task for n, task in self._ranks.items() if not self._children(task)} | self._launched
+        tasks = {number: task for number, task in self._ranks.items() if not self._children(task)}
+        return tasks | self._launched
 
     def _children(self, task: _Rank) -> list[_Rank]:
         return [rank for rank in self._launched.values() if rank.task is task]
@@ -191,10 +196,12 @@ class Ranks:
     def _open_program(self, rank: _Rank) -> ProcessHandle | None:
         """Returns the program behind a wrapper, or None if the rank's own process is all that is known."""
         pid = self.attached_pid(rank.plan.rank)
-        with contextlib.suppress(ProcessLookupError):
-            if pid and rank.pid and pid != rank.pid:
-                return ProcessHandle(pid)
-        return None
+        if not pid or rank.pid in (0, pid):
+            return None
+        try:
+            return ProcessHandle(pid)
+        except ProcessLookupError:
+            return None
 
     def _signal_program(self, rank: _Rank, signum: int) -> bool:
         program = self._open_program(rank)
@@ -215,7 +222,8 @@ class Ranks:
     def start(self, plans: Sequence[RankPlan]) -> None:
         """Starts the ranks. A rank whose program cannot be executed is reported immediately with code 127 or 126."""
         self._clearing = False
-        self._zygote = self._zygote or self._start_zygote()
+        if self._zygote is None:
+            self._zygote = self._start_zygote()
         self.logs.release()
         logs = [self.logs.create(plan.log) for plan in plans]
         for plan, log in zip(plans, logs, strict=True):
@@ -257,13 +265,13 @@ class Ranks:
         """Handles the exit of a spawned task, or passes it to `defer_exit` while the task's program still runs."""
         has_program = bool(self._children(task)) or self.attached_pid(task.plan.rank) not in (None, task.pid)
         asyncio.get_running_loop().remove_reader(task)
-        if self.defer_exit is None or self._clearing or not has_program:
-            log = self.logs.of(task.plan.log)
-            self.logs.release(log.path)
-            self._wait_for_filters(task, process, log, time.monotonic() + FILTER_TIMEOUT)
+        if has_program and self.defer_exit is not None and not self._clearing:
+            task.deferred_exit = partial(self._kill_group_and_reap, task, process)
+            self.defer_exit(partial(self._resume_exit, task))
             return
-        task.deferred_exit = partial(self._kill_group_and_reap, task, process)
-        self.defer_exit(partial(self._resume_exit, task))
+        log = self.logs.of(task.plan.log)
+        self.logs.release(log.path)
+        self._wait_for_filters(task, process, log, time.monotonic() + FILTER_TIMEOUT)
 
     def _wait_for_filters(self, task: _Rank, process: subprocess.Popen[bytes], log: RankLog, deadline: float) -> None:
         """Handles a task's exit once its log has ended. A failure does not wait, or its effects would precede it."""
@@ -325,7 +333,10 @@ class Ranks:
 
     def _task(self, plan: RankPlan) -> _Rank | None:
         """Returns the process that was started with this plan, unless it has exited."""
-        return next((task for task in self._ranks.values() if task.plan is plan), None)
+        for task in self._ranks.values():
+            if task.plan is plan:
+                return task
+        return None
 
     def is_running(self, task: RankPlan) -> bool:
         return self._task(task) is not None
@@ -355,7 +366,8 @@ class Ranks:
 
     def kill_launched(self, task: RankPlan) -> None:
         """Kills the ranks of a dead launcher, and watches for their exits, which it can no longer report."""
-        for rank in [rank for rank in self._launched.values() if rank.task and rank.task.plan is task]:
+        orphans = [rank for rank in self._launched.values() if rank.task and rank.task.plan is task]
+        for rank in orphans:
             if rank.signal(signal.SIGKILL):
                 asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
             else:
@@ -368,40 +380,51 @@ class Ranks:
 
     def _terminate(self, rank: _Rank) -> None:
         """Sends SIGTERM, and SIGCONT so that a stopped process handles it."""
-        if rank.process is not None and not rank.launched and rank.program is None:
+        may_be_wrapper = rank.process is not None and not rank.launched
+        if may_be_wrapper and rank.program is None:
             rank.program = self._open_program(rank)
         if rank.deferred_exit:
             asyncio.get_running_loop().call_soon(self._resume_exit, rank)
-        if not rank.launched and self.has_own_sigterm(rank.plan.rank):
+        if rank.launched:
+            self._terminate_group(rank)  # includes the launcher, for which a shell's trap would wait
+        elif not self.has_own_sigterm(rank.plan.rank):
+            rank.signal(signal.SIGTERM)
+            rank.signal(signal.SIGCONT)
+
+    def _terminate_group(self, task: _Rank) -> None:
+        if not task.pid or self._task(task.plan) is None:  # it has not been forked yet, or has exited
             return
         for signum in (signal.SIGTERM, signal.SIGCONT):
-            if not rank.launched:
-                rank.signal(signum)
-            elif rank.pid and self._task(rank.plan):  # include the launcher, for which a shell's trap would wait
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(rank.pid, signum)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(task.pid, signum)
 
     def crashed(self, number: int, code: int, at: float) -> None:
         """Reports a rank whose main thread failed at time `at` as exited. `clear` kills its process later."""
-        if (rank := self._current().get(number)) and rank.started < at:
+        rank = self._current().get(number)
+        if rank is not None and rank.started < at:
             self._report(rank, code, at)
 
     def died_behind_wrapper(self, number: int) -> None:
         """Reports a rank whose training has died, although its command still runs."""
         rank = self._current().get(number)
-        if rank is not None and not self._clearing and not rank.reported:
+        if rank is not None and self._should_report(rank):
             rank.reported = True
             self.on_exit(Exit(number, EXIT_FAILED, time.monotonic(), wrapper_runs=True))
 
+    def _should_report(self, rank: _Rank) -> bool:
+        """Returns False if the rank's exit has been reported, or the agent is ending the ranks itself."""
+        return not rank.reported and not self._clearing
+
     def _report(self, rank: _Rank, code: int, at: float) -> None:
         """Passes a rank's exit to `on_exit` once, unless the agent is ending the ranks itself."""
-        if not self._clearing and not rank.reported:
-            rank.reported = True
-            numbers = rank.launched or [rank.plan.rank]
-            if code:  # one failure ends the attempt, whereas a success counts for each launched rank
-                numbers = numbers[:1]
-            for number in numbers:
-                self.on_exit(Exit(number, code, at))
+        if not self._should_report(rank):
+            return
+        rank.reported = True
+        numbers = rank.launched or [rank.plan.rank]
+        if code:  # one failure ends the attempt, whereas a success counts for each launched rank
+            numbers = numbers[:1]
+        for number in numbers:
+            self.on_exit(Exit(number, code, at))
 
     def _on_forked(self, number: int, pid: int) -> None:
         self._ranks[number].attach(pid)
@@ -419,17 +442,17 @@ class Ranks:
         """
         error = self._zygote.error if self._zygote is not None else ""
         self._zygote = None
-        for rank in [rank for rank in self._ranks.values() if rank.process is None]:
-            if rank.handle is None:
-                if error:
-                    record_start_failure(
-                        rank.plan, self.logs.of(rank.plan.log), f"the container failed to start: {error}"
-                    )
-                self._remove(rank, NOT_STARTED if error else -signal.SIGKILL, time.monotonic())
-                continue
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(rank.pid, signal.SIGKILL)
-            asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
+        forked = [rank for rank in self._ranks.values() if rank.process is None]
+        for rank in forked:
+            if rank.handle is not None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(rank.pid, signal.SIGKILL)
+                asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
+            elif error:
+                record_start_failure(rank.plan, self.logs.of(rank.plan.log), f"the container failed to start: {error}")
+                self._remove(rank, NOT_STARTED, time.monotonic())
+            else:
+                self._remove(rank, -signal.SIGKILL, time.monotonic())
 
     def _on_orphan_exit(self, rank: _Rank) -> None:
         asyncio.get_running_loop().remove_reader(rank)
@@ -448,12 +471,17 @@ class Ranks:
         item = self._current().get(rank)
         if item is not None and has_signal_handler(item.pid, signum):
             return item.signal(signum)
-        return has_signal_handler(self.pids.get(rank, 0), signum) and self.signal(signum, rank)
+        if has_signal_handler(self.pids.get(rank, 0), signum):
+            return self.signal(signum, rank)
+        return False
 
     def signal(self, signum: int, rank: int | None = None) -> bool:
         """Sends a signal to one rank, or to all by default. Returns whether any rank received it."""
-        sent = [self._signal_program(item, signum) for n, item in self._current().items() if rank in (None, n)]
-        return any(sent)
+        was_sent = False
+        for number, item in self._current().items():
+            if rank is None or rank == number:
+                was_sent |= self._signal_program(item, signum)
+        return was_sent
 
     def interrupt(self, signum: int, rank: int) -> None:
         """Makes the main thread of a rank handle a signal, even if the rank is stopped.
@@ -486,11 +514,15 @@ class Ranks:
         except TimeoutError:
             if before_signal:
                 await before_signal()
-            for rank in [*self._launched.values(), *self._ranks.values()]:
-                if rank.program is not None:
-                    rank.program.send_signal(signal.SIGKILL)
-                rank.signal(signal.SIGKILL)
-                self._resume_exit(rank)
-            if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):
-                self._zygote.kill()  # it is still importing, and would fork the requested ranks later
+            self._kill_all()
             await self._empty.wait()
+
+    def _kill_all(self) -> None:
+        for rank in [*self._launched.values(), *self._ranks.values()]:
+            if rank.program is not None:
+                rank.program.send_signal(signal.SIGKILL)
+            rank.signal(signal.SIGKILL)
+            self._resume_exit(rank)
+        has_pending_forks = any(rank.handle is None for rank in self._ranks.values())
+        if self._zygote is not None and has_pending_forks:
+            self._zygote.kill()  # it is still importing, and would fork the requested ranks later

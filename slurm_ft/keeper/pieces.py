@@ -95,14 +95,19 @@ class PieceStore:
         key = manifest.training, f"{manifest.name}/{part}"
         with self._lock:
             if key not in self._admitted:
-                self._admitted[key] = size <= available_memory() or self._drop_older_to_fit(manifest, size)
+                fits = size <= available_memory()
+                if not fits:
+                    fits = self._drop_older_to_fit(manifest, size)
+                self._admitted[key] = fits
             return self._admitted[key]
 
     def _drop_older_to_fit(self, manifest: Manifest, size: int) -> bool:
         """Drops the training's earlier checkpoints if the new checkpoint then fits. Returns whether it fits."""
-        older = [each for each in self._manifests.values() if each.training == manifest.training]
-        older = [each for each in older if each.step < manifest.step]
-        folders = {folder for each in older for folder in each.folders} - set(manifest.folders)
+        folders: set[str] = set()
+        for other in self._manifests.values():
+            if other.training == manifest.training and other.step < manifest.step:
+                folders.update(other.folders)
+        folders -= set(manifest.folders)
         freed = sum(piece.size for key, piece in self._pieces.items() if _is_in(key, manifest.training, folders))
         if size > available_memory() + freed:
             return False
@@ -128,7 +133,8 @@ class PieceStore:
         try:
             return [known[training, name] for name in names]
         except KeyError as error:
-            raise KeeperRefused(f"the keeper no longer has {error.args[0][1]}") from None
+            _, missing = error.args[0]
+            raise KeeperRefused(f"the keeper no longer has {missing}") from None
 
     def inventory(self) -> Inventory:
         with self._lock:
@@ -154,15 +160,20 @@ class PieceStore:
         self._admitted = {key: each for key, each in self._admitted.items() if not _is_in(key, training, folders)}
 
     def _snapshot_pieces(self) -> Iterator[tuple[Manifest, str, SnapshotPiece]]:
+        """Yields the manifest, the name and the piece of each snapshot that is neither forgotten nor diverged."""
         for entry in self.snapshots.entries().values():
             with contextlib.suppress(ValueError, OSError, KeyError, TypeError):  # live state, or an empty buffer
                 file = SnapshotFile(entry.descriptors[0])
                 stamp = file.stamp
                 record = file.record(stamp)
                 manifest = Manifest.from_json(record["manifest"])
-                if (manifest.training, manifest.name) not in self._forgotten and not record.get(DIVERGED):
+                is_forgotten = (manifest.training, manifest.name) in self._forgotten
+                if not is_forgotten and not record.get(DIVERGED):
                     yield manifest, manifest.of_rank(int(record["rank"])), SnapshotPiece(entry, stamp)
 
 
 def _is_in(key: Key, training: str, folders: Collection[str]) -> bool:
-    return key[0] == training and key[1].partition("/")[0] in folders
+    """Returns whether a key lies in one of these folders of a training."""
+    key_training, path = key
+    folder, _, _ = path.partition("/")
+    return key_training == training and folder in folders

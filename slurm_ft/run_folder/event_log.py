@@ -111,22 +111,26 @@ def read_before(path: Path, position: int) -> list[Event]:
     try:
         with open(path, "rb") as file:
             file.seek(max(0, position - CHUNK_BYTES))
-            return list(parse(file.read(min(CHUNK_BYTES, position)).decode("utf-8", errors="replace").splitlines()))
+            chunk = file.read(min(CHUNK_BYTES, position))
     except FileNotFoundError:
         return []
+    return list(parse(chunk.decode("utf-8", errors="replace").splitlines()))
 
 
 def last_timestamp(path: Path) -> float:
     """Returns the latest timestamp near the end of a log, or 0 if the log is empty."""
-    return max((event.t for event in Follower(path, max(0, log_size(path) - CHUNK_BYTES)).stream()), default=0.0)
+    tail = Follower(path, max(0, log_size(path) - CHUNK_BYTES))
+    return max((event.t for event in tail.stream()), default=0.0)
 
 
 class Follower:
     """Reads a growing log incrementally. An incomplete last line is left for the next read."""
 
     def __init__(self, path: Path, position: int = 0, epoch: int = 0, damaged: int = 0) -> None:
-        """Starts at byte offset `position`. `epoch` is the highest epoch before it, and `damaged` the number of corrupt
-        lines before it."""
+        """Starts at byte offset `position`.
+
+        `epoch` is the highest epoch before that offset, and `damaged` the number of corrupt lines before it.
+        """
         self._path = path
         self.position = position
         self.damaged = damaged
@@ -151,7 +155,8 @@ class Follower:
             for line in lines:
                 event = Event.from_line(line.decode("utf-8", errors="replace"))
                 if event is None:
-                    self.damaged += not _is_an_object(line)  # an unknown kind of event is not corruption
+                    if not _is_an_object(line):  # an unknown kind of event is not corruption
+                        self.damaged += 1
                 elif self._fence.admits(event):
                     yield event
 
@@ -196,7 +201,8 @@ def fold_cached(fold: F, log: Path, cache: Path) -> tuple[F, Follower]:
     cache, the whole log is replayed into `fold`, which must be empty.
     """
     code = _source_hash(fold)
-    result, follower = _load(log, cache, code) or (fold, Follower(log))
+    cached = _load(log, cache, code)
+    result, follower = (fold, Follower(log)) if cached is None else cached
     assert isinstance(result, type(fold))
     start = follower.position
     result.catch_up(follower)
@@ -208,8 +214,8 @@ def fold_cached(fold: F, log: Path, cache: Path) -> tuple[F, Follower]:
 
 
 def _store(fold: Fold, follower: Follower, log: Path, cache: Path, code: str) -> None:
-    where = follower.position, _checksum(log, follower.position), follower.epoch, follower.damaged
-    header = " ".join(map(str, (code, *where))) + "\n"
+    checksum = _checksum(log, follower.position)
+    header = f"{code} {follower.position} {checksum} {follower.epoch} {follower.damaged}\n"
     private.write(cache, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL))
 
 
@@ -229,15 +235,19 @@ def _checksum(log: Path, size: int) -> int:
     """Returns the CRC-32 of the first `size` bytes, or -1 if the file is shorter."""
     crc = 0
     with open(log, "rb") as file:
-        while size and (chunk := file.read(min(size, 1 << 20))):
+        while size:
+            chunk = file.read(min(size, 1 << 20))
+            if not chunk:
+                return -1
             crc = zlib.crc32(chunk, crc)
-            size = size - len(chunk)
-    return -1 if size else crc
+            size -= len(chunk)
+    return crc
 
 
 def _source_hash(fold: Fold) -> str:
     """Returns a hash of the Python version and the source of this module, the core and the fold's package."""
-    directories = {Path(core.__file__).parent, Path(str(sys.modules[type(fold).__module__].__file__)).parent}
+    fold_module = sys.modules[type(fold).__module__]
+    directories = {Path(core.__file__).parent, Path(str(fold_module.__file__)).parent}
     digest = hashlib.sha256(sys.version.encode() + Path(__file__).read_bytes())
     for file in sorted(file for directory in directories for file in directory.glob("*.py")):
         digest.update(file.read_bytes())

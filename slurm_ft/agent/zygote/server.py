@@ -52,8 +52,9 @@ def _preload_or_reexec(agent: socket.socket, preloader: ModuleType, mode: str) -
     """
     environment = dict(os.environ)
     packet = agent.recv(PACKET_BYTES, socket.MSG_PEEK)  # another try needs it again
+    _, *rejected_steps = mode.split(",")
     try:
-        preloader.preload(json.loads(packet or "[]"), [int(index) for index in mode.split(",")[1:]])
+        preloader.preload(json.loads(packet or "[]"), [int(index) for index in rejected_steps])
     except preloader.UnsafeImport as error:
         print(f"slurm-ft zygote: {error}. Each rank will import it itself.", file=sys.stderr, flush=True)
         argv = [sys.executable, *sys.orig_argv[1:]]
@@ -79,8 +80,10 @@ class _Zygote:
         signal.signal(signal.SIGCHLD, lambda signum, frame: None)
 
     def serve(self) -> dict[str, Any] | None:
-        """Serves fork requests. Returns the request in each forked child, and None in the zygote when the agent
-        exits."""
+        """Serves fork requests.
+
+        Returns the request in each forked child, and None in the zygote when the agent exits.
+        """
         poller = select.poll()  # select() fails on a descriptor above 1023
         poller.register(self._agent, select.POLLIN)
         poller.register(self._wakeup_reader, select.POLLIN)
@@ -94,11 +97,11 @@ class _Zygote:
                 packet, descriptors, _, _ = socket.recv_fds(self._agent, PACKET_BYTES, 1)
                 if not packet:
                     return None
-                request = json.loads(packet)
+                request: dict[str, Any] = json.loads(packet)
                 if descriptors:
                     request["log"] = descriptors[0]
                 if self._fork(request):
-                    return request  # type: ignore[no-any-return]
+                    return request
                 if descriptors:
                     os.close(descriptors[0])
 
@@ -187,6 +190,20 @@ def _exec_program(command: list[str]) -> None:
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 
+def _serve_commands(agent: socket.socket, bootstrap_path: str, command: list[str]) -> None:
+    """Runs the zygote of a container, which imports nothing. Each forked rank execs `command`."""
+    request = _Zygote(agent).serve()
+    if request is None:
+        return
+    _set_up_rank(request)
+    needs_hook = "SLURM_FT_TASK" in os.environ or os.environ.get("SLURM_FT_HOOKS") == "0"
+    if needs_hook:  # only here is the image's PYTHONPATH known
+        package = os.path.dirname(os.path.dirname(bootstrap_path))
+        rank_command = _load("_slurm_ft_rank_command", os.path.join(package, "node", "rank_command.py"))
+        os.environ.update(rank_command.with_launcher_hook(os.environ))
+    _exec_program(command)
+
+
 def _serve_stand_ins(agent: socket.socket, bootstrap: ModuleType, preloader: ModuleType, mode: str) -> None:
     """Runs the zygote of a process behind a wrapper (behind_wrapper.py), and that process's program in each child."""
     environment = dict(os.environ)
@@ -206,14 +223,7 @@ def main() -> None:
     agent = socket.socket(fileno=int(descriptor))
     agent.set_inheritable(False)
     if not mode:
-        request = _Zygote(agent).serve()
-        if request is not None:
-            _set_up_rank(request)
-            needs_hook = "SLURM_FT_TASK" in os.environ or os.environ.get("SLURM_FT_HOOKS") == "0"
-            if needs_hook:  # only here is the image's PYTHONPATH known
-                path = os.path.join(os.path.dirname(os.path.dirname(bootstrap_path)), "node", "rank_command.py")
-                os.environ.update(_load("_slurm_ft_rank_command", path).with_launcher_hook(os.environ))
-            _exec_program(program)
+        _serve_commands(agent, bootstrap_path, program)
         return
     bootstrap = _load("_slurm_ft_bootstrap", bootstrap_path)
     bootstrap.OWN_FILES.add(__file__)

@@ -31,11 +31,15 @@ from slurm_ft.util.own_python import own_python
 
 
 def hosts(count: int) -> list[str]:
+    """Returns the names that stand for a run's nodes. A name stays the same when its pod is replaced."""
     return [f"pod{index}" for index in range(count)]
 
 
 class KubernetesLauncher(Launcher):
-    """Starts no job steps for keepers: pods cannot share memory, so each agent pod runs its own keeper."""
+    """Launches each job step as a group of pods, one for each agent.
+
+    Keepers get no job step of their own: pods cannot share memory, so each agent's pod also runs its keeper.
+    """
 
     can_probe_hosts = False  # a pod's address disappears with it, and the API server reports its exit
 
@@ -47,7 +51,8 @@ class KubernetesLauncher(Launcher):
         self._template = read_json(Path(SECRET_DIR, POD_FILE))
         self.pods = PodCache(self.api, f"{RUN}={self.run}")
         self._watch: KubernetesWatch | None = None
-        self._without_room: set[tuple[str, ...]] = set()  # job steps, by their hosts, that found no other node
+        # The hosts of each job step whose pods could not be scheduled, because the avoided nodes were excluded.
+        self._unschedulable: set[tuple[str, ...]] = set()
 
     def watch(self, paths: RunPaths, supervisor: SupervisorView, stopper: StopRequests, epoch: int) -> list[Service]:
         self._watch = KubernetesWatch(paths, self._spec, self, supervisor, stopper, epoch)
@@ -57,18 +62,23 @@ class KubernetesLauncher(Launcher):
         return self._watch is None or self._watch.is_usable(standby)
 
     def launch(self, request: Launchable) -> KubernetesStep:
-        """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
+        """Creates the pods of a job step, and keeps them off the nodes that the run avoids.
+
+        Those nodes are normally excluded. If a replica's pods then cannot be scheduled, its next launch only prefers
+        other nodes. So as on Slurm, a replica gets an avoided node if there is no other.
+        """
         manifests = self._manifests(request)
-        nodes = self._watch.avoided_nodes() if self._watch else frozenset()
-        found_no_room = request.hosts in self._without_room
-        self._without_room.discard(request.hosts)  # only the next launch may use an avoided node
-        for manifest in manifests:
-            if found_no_room:
-                avoid_nodes(manifest, nodes)
-            else:
-                exclude_nodes(manifest, nodes)
-        may_relax = bool(nodes) and not found_no_room and isinstance(request, StepRequest)
-        on_no_room = partial(self._without_room.add, request.hosts) if may_relax else None
+        avoided = self._watch.avoided_nodes() if self._watch else frozenset()
+        on_no_room = None
+        if request.hosts in self._unschedulable:
+            self._unschedulable.remove(request.hosts)  # only this launch may use an avoided node
+            for manifest in manifests:
+                avoid_nodes(manifest, avoided)
+        else:
+            for manifest in manifests:
+                exclude_nodes(manifest, avoided)
+            if avoided and isinstance(request, StepRequest):
+                on_no_room = partial(self._unschedulable.add, request.hosts)
         return KubernetesStep(self.api, self.pods, manifests, self.note, new=True, on_no_room=on_no_room)
 
     def health_check_command(self, host: str, command: str) -> None:
@@ -84,6 +94,7 @@ class KubernetesLauncher(Launcher):
         ]
 
     def _command(self, request: Launchable, host: str) -> list[str]:
+        """Returns a pod's command: the entry point, followed by the commands of the agent and, if any, the keeper."""
         agent = [*request.agent_argv(), f"--host={host}"]
         keeper_argv: list[str] = []
         if self._spec.replica.keeper != "off":

@@ -128,7 +128,9 @@ class Controller:
 
         # Each group needs only those before it.
         self._create_monitors()
-        self._create_actors(copy)
+        self._create_launchers(copy)
+        self._create_stop_handlers()
+        self._create_recovery_helpers()
         self._create_inputs(session)
         self._create_outputs(session)
         self.services = self._list_services()
@@ -156,8 +158,8 @@ class Controller:
         )
         self.layout = LayoutCheck(spec, supervisor)
 
-    def _create_actors(self, copy: str) -> None:
-        """Creates the parts that launch processes and command the agents."""
+    def _create_launchers(self, copy: str) -> None:
+        """Creates the parts that launch processes and carry out the decisions."""
         paths = self.paths
         spec = self._spec
         launcher = self._launcher
@@ -186,7 +188,13 @@ class Controller:
             injected_link_seconds=supervisor.injected_link_seconds,
         )
         supervisor.effects = self._effects  # they need the supervisor themselves
-        job_id = launcher.allocation.slurm_id if launcher.allocation else ""
+
+    def _create_stop_handlers(self) -> None:
+        """Creates the parts that stop the run, and save its state in time."""
+        spec = self._spec
+        supervisor = self.supervisor
+        allocation = self._launcher.allocation
+        job_id = allocation.slurm_id if allocation else ""
         is_batch_script = not self.lease.claim.silence and not is_mesh_worker(spec.replica.command)
         self.stopper = Stopper(
             policy=spec.policy,
@@ -199,7 +207,7 @@ class Controller:
             is_job_step=bool(job_id) and not is_batch_script,
             takes_requests=lambda: bool(self.checkpoints.program_defaults),
         )
-        self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
+        self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.peers, self.stopper, self.tasks.spawn)
         self.save_deadline = SaveDeadline(
             spec=spec,
             estimate=SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command)),
@@ -211,10 +219,16 @@ class Controller:
             on_time_is_short=self.write_behind.hurry,
         )
         wake = self.recorder.wakeup.set
-        self._last_write = LastWrite(paths, spec, supervisor, self.write_behind, self.save_deadline, wake)
+        self._last_write = LastWrite(self.paths, spec, supervisor, self.write_behind, self.save_deadline, wake)
         supervisor.may_end = self._last_write.may_end  # it needs the supervisor itself
-        self.memory_release = MemoryRelease(paths, spec.policy, supervisor, self.write_behind, self.keepers, spawn)
-        self.network_tests = NetworkTests(spec, launcher.allocation, supervisor, spawn)
+
+    def _create_recovery_helpers(self) -> None:
+        """Creates the parts that assist in a restart or a move, and track what a failure would cost."""
+        spec = self._spec
+        supervisor = self.supervisor
+        spawn = self.tasks.spawn
+        self.memory_release = MemoryRelease(self.paths, spec.policy, supervisor, self.write_behind, self.keepers, spawn)
+        self.network_tests = NetworkTests(spec, self._launcher.allocation, supervisor, spawn)
         self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, self.peers, self.training, spawn)
         self.protection = ProtectionTracker(spec, supervisor, self.peers, self.checkpoints, self.keepers.copies)
@@ -321,7 +335,7 @@ class Controller:
             self.node_records.run,
             SpareWatch(spec, self._launcher, state, record).run,
             ReturnWatch(self._launcher.allocation, self._clock, state, record, spec.policy.min_replicas).run,
-            partial(self.standbys.run, state, self._effects.hold),
+            partial(self.standbys.run, state, self._effects.hold_reason),
             partial(self.state_writer.comment.run, state, self.state_writer.summary),
             self.checkpoints.catalog.publish,
             self.checkpoints.catalog.prune,
@@ -340,12 +354,7 @@ class Controller:
             await self.save_deadline.read_limit(self.paths, self.files)
         self._ticked_at = decided_at = time.monotonic()
         self.stopper.install_signal_handlers()
-        for service in self.services:
-            self.tasks.spawn(service())
-        self.tasks.spawn(self.staging.run(hosts))
-        if backend_of(self._spec.cluster).uses_slurm:
-            head_hosts = host, self.startup.failed_head_host()
-            self.tasks.spawn(self.deputy.run(lambda: self.supervisor.state, self._effects.hold, head_hosts))
+        self._start_services(hosts, host)
         while self.supervisor.state.ended is None:
             await self.preemption.wait()
             if not self.lease.may_act():
@@ -371,6 +380,14 @@ class Controller:
         code = self.supervisor.state.ended
         await self._shut_down()
         return code
+
+    def _start_services(self, hosts: list[str], host: str) -> None:
+        for service in self.services:
+            self.tasks.spawn(service())
+        self.tasks.spawn(self.staging.run(hosts))
+        if backend_of(self._spec.cluster).uses_slurm:
+            head_hosts = host, self.startup.failed_head_host()
+            self.tasks.spawn(self.deputy.run(self.supervisor.get_state, self._effects.hold_reason, head_hosts))
 
     def _flush_events(self) -> bool:
         """Waits briefly for the event log. Returns whether it is complete, and this controller is still in charge."""
@@ -444,7 +461,9 @@ class Controller:
         self.server.close()
         state = self.supervisor.state
         log_is_complete = self.recorder.writer.close()
-        if log_is_complete and state.relaunch and state.ready_to_relaunch and self.lease.may_act():
+        if not log_is_complete or not state.ready_to_relaunch:
+            return
+        if state.relaunch and self.lease.may_act():
             minimum = self.recorder.session_info["requested_min_replicas"]
             await asyncio.to_thread(retry, self.layout.install, self.paths, state.relaunch, minimum)
 
@@ -460,7 +479,8 @@ class Controller:
         await self.staging.end()
         self.files.post(partial(self.paths.stop.unlink, missing_ok=True))
         self.state_writer.queue_final_write()
-        if not self.recorder.writer.close() or not self.files.drain(FINAL_WRITE_TIMEOUT):
+        is_all_written = self.recorder.writer.close() and self.files.drain(FINAL_WRITE_TIMEOUT)
+        if not is_all_written:
             log.error("the run folder cannot be written: the last events are lost")
         summary = self.state_writer.summary()
         await asyncio.gather(self.notifier.end(), self.state_writer.comment.end(summary), self.node_records.end())

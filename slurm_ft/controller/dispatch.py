@@ -96,10 +96,11 @@ class Dispatcher:
         elif message["type"] == "disconnected":
             self.peers.mark_disconnected(name, time.monotonic())
             self.standbys.lost(name)
-        elif message["type"] == "ready" and message["number"].startswith(protocol.DEPUTY_PREFIX):
-            self.deputy.ready(name, message["number"])
         elif message["type"] == "ready":
-            self.standbys.ready(name, message["host"], message["number"])
+            if message["number"].startswith(protocol.DEPUTY_PREFIX):
+                self.deputy.ready(name, message["number"])
+            else:
+                self.standbys.ready(name, message["host"], message["number"])
         elif peer := self.peers.get(name):
             self._dispatch_from_peer(name, peer, message)
         elif message["type"] != "leaving":
@@ -149,7 +150,8 @@ class Dispatcher:
         """Routes an agent's report to the part of the controller that handles it."""
         replica = peer.replica
         training = self.training
-        if report["type"] in ("rank_failed", "cleared") and report.get("job_oom") and self.write_behind.is_needed:
+        job_ran_out_of_memory = report["type"] in ("rank_failed", "cleared") and report.get("job_oom")
+        if job_ran_out_of_memory and self.write_behind.is_needed:
             self.supervisor.record(Kind.MEMORY_SHORT, replica, attempt=report.get("attempt"))
         if report["type"] == "unfinished":
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
@@ -177,13 +179,7 @@ class Dispatcher:
     def _on_heartbeat(self, name: bytes, peer: Peer, message: protocol.Heartbeat) -> None:
         """Passes a heartbeat's news to the parts. Queues its acknowledgement, or asks for a hello after a loss."""
         now = time.monotonic()
-        if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
-            self.stopper.stop(*SIGNALS[signal.SIGUSR2])
-            self.preemption.on_signal()
-        if "mesh_stop" in message:
-            self.stopper.stop_mesh(*message["mesh_stop"])
-        if message.get("sigterm"):
-            self.preemption.on_agent_sigterm(name)
+        self._pass_on_stop_signals(name, message)
         peer.jit = message.get("jit", "")
         if message.get("keeper"):
             self.keepers.start_on_demand(self.supervisor.state)
@@ -194,23 +190,43 @@ class Dispatcher:
         self.failures.on_heartbeat(peer, message, now)
         self.checkpoints.on_heartbeat(peer, message)
         self.protection.on_heartbeat(peer, message.get("protection", []))
+
         received = self.deliveries.last(peer.key)
         self._update_on_disk(peer, received)
         replica = self.supervisor.state.replicas[peer.replica]
         if is_out_of_sync(replica, message, received):
             self.peers.request_hello(name)
-        else:
-            self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
-            self.survivors.on_quorum(peer.replica, message.get("quorum_id"))
-            self.moves.on_heartbeat(peer, message)
-            self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
-            self._acks[name]["left_out"] = self.training.progress.is_left_out(replica)
-            if use and self.layout.settled:
-                self._acks[name]["layout_settled"] = True
-            if replica.state is not State.TRAINING and self.supervisor.state.has_donor:
-                self._acks[name]["has_donor"] = True
-            if is_finishing(replica, self.supervisor.state):
-                self._acks[name]["finishing"] = replica.attempt
+            return
+        self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
+        self.survivors.on_quorum(peer.replica, message.get("quorum_id"))
+        self.moves.on_heartbeat(peer, message)
+        self._acks[name] = self._acknowledgement(peer, replica, message)
+
+    def _pass_on_stop_signals(self, name: bytes, message: protocol.Heartbeat) -> None:
+        """Handles the signals and stop requests that have reached an agent instead of the head."""
+        if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
+            self.stopper.stop(*SIGNALS[signal.SIGUSR2])
+            self.preemption.on_signal()
+        if "mesh_stop" in message:
+            self.stopper.stop_mesh(*message["mesh_stop"])
+        if message.get("sigterm"):
+            self.preemption.on_agent_sigterm(name)
+
+    def _acknowledgement(self, peer: Peer, replica: Replica, heartbeat: protocol.Heartbeat) -> protocol.Ack:
+        """Builds the reply to a heartbeat, which also tells the agent about the rest of the run."""
+        state = self.supervisor.state
+        ack: protocol.Ack = {
+            "type": "alive",
+            "got": self._on_disk.get(peer.key, 0),
+            "left_out": self.training.progress.is_left_out(replica),
+        }
+        if heartbeat.get("replica_use") and self.layout.settled:
+            ack["layout_settled"] = True
+        if replica.state is not State.TRAINING and state.has_donor:
+            ack["has_donor"] = True
+        if is_finishing(replica, state):
+            ack["finishing"] = replica.attempt
+        return ack
 
     def _update_on_disk(self, peer: Peer, received: int) -> None:
         """Advances what may be acknowledged. The agent must keep the other reports, in case this process crashes."""
@@ -236,14 +252,7 @@ class Dispatcher:
         peer.jit = message.get("jit", "")
         self.peers.add(name, peer)
         self.peers.mark_seen(peer, time.monotonic())
-        if (dropped := message.get("lost", 0)) > self._dropped.get(peer.key, 0):
-            self._dropped[peer.key] = dropped
-            self.supervisor.note(
-                f"agent on {peer.host} dropped {dropped} messages while the controller was unreachable"
-            )
-        if (warning := message.get("warning")) and warning not in self._warnings:  # most nodes would repeat it
-            self._warnings.add(warning)
-            self.supervisor.note(f"{peer.host}: {warning}")
+        self._note_problems(peer, message)
         self.prober.probe(message.get("address", ""))  # learn whether the node answers probes while it is healthy
         self.deliveries.skip_to(peer.key, message["first"])
         self.peers.send(name, {"type": "alive"})
@@ -253,6 +262,19 @@ class Dispatcher:
         else:
             self._resynchronize(peer, replica, message["attempt"])
         self.supervisor.adopt_attempt(peer.replica, message["attempt"], message.get("meet", ("", 0)))
+
+    def _note_problems(self, peer: Peer, hello: protocol.Hello) -> None:
+        """Tells the user, once each, of the lost reports and the warning that a hello mentions."""
+        dropped = hello.get("lost", 0)
+        if dropped > self._dropped.get(peer.key, 0):
+            self._dropped[peer.key] = dropped
+            self.supervisor.note(
+                f"agent on {peer.host} dropped {dropped} messages while the controller was unreachable"
+            )
+        warning = hello.get("warning")
+        if warning and warning not in self._warnings:  # most nodes would repeat it
+            self._warnings.add(warning)
+            self.supervisor.note(f"{peer.host}: {warning}")
 
     def _resynchronize(self, peer: Peer, replica: Replica, attempt: int) -> None:
         """Repeats the command that a reconnecting agent may have missed."""

@@ -38,18 +38,25 @@ class ClusterEffects:
     cancelled: bool = False
     """Slurm is about to kill the job, so ranks get at most `kill_grace` to exit."""
 
-    def hold(self) -> str:
-        """Returns why no job step may be launched now, or ""."""
+    def hold_reason(self) -> str | None:
+        """Returns why launches are on hold, or None if a job step may be launched now."""
         if self.staging.busy:
             return BUSY
-        if why := self.steps.hold():
+        if why := self.steps.hold_reason():
             return why
+        if self.recorder.writer.flush(FLUSH_TIMEOUT):
+            return None
+        if self._is_disk_only_full():  # a launch needs no disk space
+            return None
+        return NOT_RESPONDING
+
+    def _is_disk_only_full(self) -> bool:
+        """Returns whether writes to the event log fail at once, as opposed to hanging."""
         writer = self.recorder.writer
-        if writer.flush(FLUSH_TIMEOUT):
-            return ""
-        backlog = writer.backlog  # still None if a write has only just started to hang
-        is_only_full = backlog is not None and backlog.what != NOT_RESPONDING and not writer.stalled
-        return "" if is_only_full else NOT_RESPONDING  # a launch needs no disk space
+        backlog = writer.backlog
+        if backlog is None:  # a write has only just started to hang
+            return False
+        return backlog.what != NOT_RESPONDING and not writer.stalled
 
     def launch(self, replica: Replica, step: int) -> Launched:
         if not self.lease.may_act():
@@ -70,8 +77,9 @@ class ClusterEffects:
         }
         if replica.step_to_skip is not None:
             command["given_up_step"] = replica.step_to_skip
-        if down := {host: seconds for host in replica.hosts if (seconds := self.injected_link_seconds(host))}:
-            command["links_down"] = down
+        for host in replica.hosts:
+            if seconds := self.injected_link_seconds(host):
+                command.setdefault("links_down", {})[host] = seconds
         self.peers.send_to_replica(replica, command)
 
     def clear_ranks(self, replica: Replica) -> None:
@@ -81,8 +89,9 @@ class ClusterEffects:
         )
 
     def end_step(self, replica: Replica, grace: float) -> None:
-        if self.lease.may_act():
-            if self.cancelled:
-                grace = min(grace, self.policy.kill_grace)
-                self.peers.send_to_replica(replica, {**shutdown_command(replica, grace), "jit": False})
-            self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))
+        if not self.lease.may_act():
+            return
+        if self.cancelled:
+            grace = min(grace, self.policy.kill_grace)
+            self.peers.send_to_replica(replica, {**shutdown_command(replica, grace), "jit": False})
+        self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))

@@ -92,26 +92,32 @@ class EventWriter:
         """Waits up to `seconds` and returns whether all events are written. Does not wait if there is a backlog."""
         deadline = time.monotonic() + seconds
         with self._changed:
-            while self._waiting or self._writing:
+            while self._has_unwritten_lines():
                 remaining = deadline - time.monotonic()
-                if remaining <= 0 or self._failing_since is not None or self.stalled:
+                if remaining <= 0 or self._is_behind():
                     return False
                 self._changed.wait(min(remaining, RETRY_INTERVAL))
         return True
 
     def close(self, seconds: float = CLOSE_TIMEOUT) -> bool:
-        """Retries pending writes for up to `seconds`, then stops the thread. Returns whether all events were
-        written."""
+        """Retries pending writes for up to `seconds`, then stops the thread. Returns whether all are written."""
         deadline = time.monotonic() + seconds
         with self._changed:
-            while (self._waiting or self._writing) and time.monotonic() < deadline:
+            while self._has_unwritten_lines() and time.monotonic() < deadline:
                 self._changed.wait(0.05)
-            done = not self._waiting and not self._writing
+            done = not self._has_unwritten_lines()
             self._closed = True
             self._changed.notify_all()
         if done:
             self._thread.join(1.0)
         return done
+
+    def _has_unwritten_lines(self) -> bool:
+        return bool(self._waiting or self._writing)
+
+    def _is_behind(self) -> bool:
+        """Returns whether writes are failing or stalled."""
+        return self._failing_since is not None or self.stalled
 
     def _run(self) -> None:
         while self._write_batch():
@@ -132,7 +138,7 @@ class EventWriter:
             self._write_began = began
         error = self._log.extend(batch)
         with self._changed:
-            was_late = self._failing_since is not None or self.stalled
+            was_late = self._is_behind()
             since = began if self._failing_since is None else self._failing_since
             self._write_began = None
             self._changed.notify_all()

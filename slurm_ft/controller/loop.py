@@ -49,8 +49,8 @@ class Effects(Protocol):
     def clear_ranks(self, replica: Replica) -> None:
         """Commands the replica's agents to terminate its remaining ranks."""
 
-    def hold(self) -> str:
-        """Returns the reason why no job step can be launched now, or ''."""
+    def hold_reason(self) -> str | None:
+        """Returns why launches are on hold, or None if a job step can be launched now."""
 
     def end_step(self, replica: Replica, grace: float) -> None:
         """Starts terminating the replica's job step. Its exit arrives later as an event."""
@@ -147,7 +147,8 @@ class Supervisor:
         current = self.state.replicas[replica]
         if not is_behind(current, attempt):
             return
-        level = "" if current.state is State.READY and current.failure is None else IN_PLACE
+        is_first_start = current.state is State.READY and current.failure is None
+        level = "" if is_first_start else IN_PLACE
         self._start_ranks(replica, attempt, level, meet=list(rendezvous))
 
     def _start_ranks(self, replica: int, attempt: int, level: str, **data: Any) -> None:
@@ -162,16 +163,18 @@ class Supervisor:
             due, reasons = decide.decide(self._clock(), self.state, self._policy)
             if self.state.ended is None:  # otherwise the last reasons stay, for the final state.json
                 self.reasons = reasons
-            if not self._perform_unless_held(due) or self._clock() - began > PAUSE_THRESHOLD:
+            has_acted = self._perform_unless_held(due)
+            if not has_acted or self._clock() - began > PAUSE_THRESHOLD:
                 return
 
     def _perform_unless_held(self, due: list[actions.Action]) -> bool:
         """Performs the actions, except for launches and an end that are on hold. Returns whether it did any."""
         has_acted = False
-        why_held = ""
+        why_held = None
         for action in due:
             if isinstance(action, actions.LaunchStep):
-                why_held = why_held or self.effects.hold()  # a hold also applies to all later launches
+                if not why_held:  # a hold also applies to all later launches
+                    why_held = self.effects.hold_reason()
                 if why_held:
                     self.reasons[action.replica] += f", but the launch is on hold: {why_held}"
                     continue
@@ -211,12 +214,7 @@ class Supervisor:
                 self.record(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
                 self.effects.clear_ranks(self.state.replicas[replica])
             case actions.EndStep(replica, then, why, grace, reason):
-                before = self.state.replicas[replica]
-                ending = {"step": before.step, "then": str(then), "why": why, "reason_code": reason}
-                advice = self._advice(before) if then is State.FAILED else {}
-                self.record(Kind.STEP_ENDING, replica, **ending, **advice)
-                if before.pid is not None:
-                    self.effects.end_step(replace(before, then=then), grace)
+                self._end_step(self.state.replicas[replica], then, why, grace, reason)
             case actions.EndSave(id, outcome):
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
             case actions.RepeatSave(save):
@@ -228,7 +226,16 @@ class Supervisor:
             case _:
                 self._perform_move(action)
 
+    def _end_step(self, replica: Replica, then: State, why: str, grace: float, reason: Reason) -> None:
+        """Records that a replica's job step is ending, and terminates it if it was launched."""
+        ending = {"step": replica.step, "then": str(then), "why": why, "reason_code": reason}
+        advice = self._advice(replica) if then is State.FAILED else {}
+        self.record(Kind.STEP_ENDING, replica.id, **ending, **advice)
+        if replica.pid is not None:
+            self.effects.end_step(replace(replica, then=then), grace)
+
     def _advice(self, leaving: Replica) -> dict[str, object]:
+        """Returns the event field that tells the user how to get a replica back, if there is a way."""
         return _nonempty(advice=run_end.how_to_regrow(leaving, self.state, self._policy, self._run_dir))
 
     def _perform_move(self, action: move_decisions.Action) -> None:
@@ -274,4 +281,5 @@ class Supervisor:
 
 
 def _nonempty(**fields: object) -> dict[str, object]:
+    """Returns the fields that have a value. Events omit the others."""
     return {name: value for name, value in fields.items() if value}

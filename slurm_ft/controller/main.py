@@ -82,16 +82,21 @@ async def _main(options: argparse.Namespace) -> int:
     return code
 
 
-def main() -> None:
-    optional.import_journal()
-    ignore_stdio_errors()
-    avoid_blocking_vfork()
+def _make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("run-dir", "host", "address"):
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--epoch", type=int, required=True, help="the lease epoch that the head has acquired")
     # The head of an older release may start this controller, so the option keeps its name.
     parser.add_argument("--last-word", type=int, required=True, help="file descriptor to write the run's exit code to")
+    return parser
+
+
+def main() -> None:
+    optional.import_journal()
+    ignore_stdio_errors()
+    avoid_blocking_vfork()
+    parser = _make_parser()
     _log_in_a_thread()
     log_level.configure("controller")
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes

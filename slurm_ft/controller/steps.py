@@ -71,9 +71,9 @@ class Steps:
         self._watch(replica.id, step, handle)
         return Launched(handle.pid, name)
 
-    def hold(self) -> str:
-        """Returns why the cluster should not be asked for another job step now, or ''."""
-        return self._launcher.hold()
+    def hold_reason(self) -> str | None:
+        """Returns why the cluster should not be asked for another job step now, or None."""
+        return self._launcher.hold_reason()
 
     def adopt(self, replica: Replica, pid: int) -> None:
         """Takes over a job step that an earlier controller launched."""
@@ -128,26 +128,27 @@ class Steps:
 
     async def _terminate_then_kill(self, replica: Replica, grace: float, lost: LostAgents) -> None:
         handle, done = self._steps[replica.id]
-
-        async def wait_for_agents(seconds: float) -> bool:
-            """Waits until the agents that are not lost have exited. Returns False if they outlast `seconds`."""
-            deadline = time.monotonic() + seconds
-            while not await _wait_for_event(END_POLL, done):
-                only_lost_agents_remain = not self._peers.has_step(replica.id, replica.step) and lost()
-                if only_lost_agents_remain:
-                    break
-                if "writing" in self._peers.jit_states(replica):  # the agents time out a write that stalls
-                    deadline = time.monotonic() + seconds
-                if time.monotonic() > deadline:
-                    return False
-            return True
-
-        sent = self._peers.send_to_replica(replica, shutdown_command(replica, grace))
-        if sent and not await wait_for_agents(grace + ESCALATE_AFTER):
-            await handle.terminate()
-            await wait_for_agents(ESCALATE_AFTER)
+        was_sent = self._peers.send_to_replica(replica, shutdown_command(replica, grace))
+        if was_sent:
+            have_exited = await self._wait_for_agents(replica, done, lost, grace + ESCALATE_AFTER)
+            if not have_exited:
+                await handle.terminate()
+                await self._wait_for_agents(replica, done, lost, ESCALATE_AFTER)
         if not done.is_set():
             await handle.kill(unreachable=bool(lost()) and all(lost()))
+
+    async def _wait_for_agents(self, replica: Replica, done: asyncio.Event, lost: LostAgents, seconds: float) -> bool:
+        """Waits until the agents that are not lost have exited. Returns False if they outlast `seconds`."""
+        deadline = time.monotonic() + seconds
+        while not await _wait_for_event(END_POLL, done):
+            only_lost_agents_remain = not self._peers.has_step(replica.id, replica.step) and lost()
+            if only_lost_agents_remain:
+                break
+            if "writing" in self._peers.jit_states(replica):  # the agents time out a write that stalls
+                deadline = time.monotonic() + seconds
+            if time.monotonic() > deadline:
+                return False
+        return True
 
 
 async def _wait_for_event(seconds: float, done: asyncio.Event) -> bool:

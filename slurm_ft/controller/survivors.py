@@ -56,7 +56,8 @@ def _has_left_for_move(state: RunState, replica: int) -> bool:
     move = state.moves.current
     if move is None or move.replica != replica:
         return False
-    return move.stopped and move.method is Method.PEERS and state.replicas[replica].failure is None
+    has_failed = state.replicas[replica].failure is not None
+    return move.stopped and move.method is Method.PEERS and not has_failed
 
 
 class SurvivorNotifier:
@@ -104,8 +105,10 @@ class SurvivorNotifier:
         self._losses = {member: loss for member, loss in self._losses.items() if now - loss.at < REQUEST_LIFETIME}
         if not self._losses:
             return
-        if own := self._losses.get(self._training.progress.of(replica).member or ""):
-            own.returned_in = min(own.returned_in, quorum_id)
+        own_id = self._training.progress.of(replica).member
+        if own_id in self._losses:  # this is a new attempt of a lost member
+            own_loss = self._losses[own_id]
+            own_loss.returned_in = min(own_loss.returned_in, quorum_id)
         self._spawn(self._abort_dead_members(replica, quorum_id, dict(self._losses)))
 
     async def _abort_dead_members(self, survivor: int, quorum_id: int, losses: dict[str, _Loss]) -> None:
@@ -126,6 +129,7 @@ class SurvivorNotifier:
         for start in range(0, len(survivors), BATCH_SIZE):
             await asyncio.sleep(BATCH_PAUSE)
             replicas = self._supervisor.state.replicas
-            batch = survivors[start : start + BATCH_SIZE]
-            notified += [survivor for survivor in batch if self._peers.send_to_replica(replicas[survivor], command)]
+            for survivor in survivors[start : start + BATCH_SIZE]:
+                if self._peers.send_to_replica(replicas[survivor], command):
+                    notified.append(survivor)
         self._supervisor.record(Kind.SURVIVORS_TOLD, lost, member=member, told=notified, **extra)

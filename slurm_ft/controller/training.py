@@ -98,14 +98,20 @@ class TrainingTracker:
             self._on_donated(donor)
         if report["phase"] in phases.TRAINING_STARTS:  # the steps so far belong to the training before
             self.sample(replica, last=True)
-        is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
-        # The phases of a start or a recovery get events of their own, because the report shows their exact times.
-        is_plain = not report.get("source") and not phases.is_announcement(report)
-        is_routine = is_plain and is_training and self._is_current(replica, report["attempt"])
-        if is_routine:
+        if self._is_routine_phase(replica, report):
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
         else:
             self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
+
+    def _is_routine_phase(self, replica: int, report: protocol.Phase) -> bool:
+        """Returns whether a phase change may share an event with others.
+
+        The phases of a start or a recovery get events of their own, because the report shows their exact times.
+        """
+        if report.get("source") or phases.is_announcement(report):
+            return False
+        is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
+        return is_training and self._is_current(replica, report["attempt"])
 
     def _on_donated(self, donor: str) -> None:
         """Tells the hang detector that the donor of a heal is alive.
@@ -129,7 +135,9 @@ class TrainingTracker:
         """Fails the attempt if its launcher starts different numbers of ranks on two nodes."""
         count = report["ranks_per_host"]
         stage = report["stage"]
-        expected = replica.rank_counts[stage] if stage < len(replica.rank_counts) else count
+        if stage >= len(replica.rank_counts):
+            return
+        expected = replica.rank_counts[stage]
         if count == expected:
             return
         fewer, more = sorted((count, expected))
@@ -208,13 +216,16 @@ class TrainingTracker:
             self._hangs.vote_failed(replica, now)
 
     def _on_stepped(self, replica: int, report: protocol.Stepped) -> None:
-        if self._restored.get(replica) == report["attempt"] and not report.get("loaded"):
+        """Handles the first optimizer step of an attempt, which is its first progress unless it uses torchft."""
+        has_restored = self._restored.get(replica) == report["attempt"]
+        if has_restored and not report.get("loaded"):
             report = {**report, "loaded": None}  # it has resumed without torch.load
         self._check_independent(replica, report.get("world") or 1)
         self._check_resumed(replica, None, report.get("loaded"))
         if self._is_current(replica, report["attempt"]) and not self.uses_torchft(replica):
             restarted = self._supervisor.state.replicas[replica].ever_joined
-            self._mark_training(replica, report["attempt"], **(resume_source(report) if restarted else {}))
+            source = resume_source(report) if restarted else {}
+            self._mark_training(replica, report["attempt"], **source)
 
     def _on_rank_exit(self, replica: int, report: protocol.RankDone | protocol.RankFailed) -> None:
         self.sample(replica, last=True)
@@ -233,7 +244,9 @@ class TrainingTracker:
         progress = self.progress.of(replica)
         loaded = self._supervisor.state.replicas[replica].loaded
         has_reported = "first_step" in progress.step_facts
-        return progress.step if has_reported or loaded is None else loaded.step
+        if loaded is not None and not has_reported:
+            return loaded.step
+        return progress.step
 
     def sample(self, replica: int, last: bool = False) -> None:
         """Records a replica's progress if a sample is due, or is the `last` of its attempt.
@@ -241,9 +254,11 @@ class TrainingTracker:
         Replicas that train one model share the interval, so one sample stands for all of them.
         """
         now = self._clock()
-        interval = 0.0 if last else record_interval(SAMPLE_INTERVAL, now - self._recorder.steady_since)
-        if not last and self._supervisor.state.uses_torchft and now - self._sampled_at < interval:
-            return
+        interval = 0.0
+        if not last:
+            interval = record_interval(SAMPLE_INTERVAL, now - self._recorder.steady_since)
+            if self._supervisor.state.uses_torchft and now - self._sampled_at < interval:
+                return
         if sample := self.progress.sample(replica, now, interval):
             self._sampled_at = now
             self._supervisor.record(Kind.PROGRESS, replica, **sample)
@@ -265,12 +280,17 @@ class TrainingTracker:
     def _check_independent(self, replica: int, world_size: int) -> None:
         """Records once that the replicas train separate models, if neither torchft nor a process group links them."""
         state = self._supervisor.state
-        independent = not self.uses_torchft(replica) and world_size <= state.replicas[replica].ranks
-        is_news = not (state.is_one_training or state.separate or state.is_mesh)  # a mesh has chosen its layout
-        if independent and len(state.replicas) > 1 and is_news:
+        is_linked = self.uses_torchft(replica) or world_size > state.replicas[replica].ranks
+        is_known = state.is_one_training or state.separate or state.is_mesh  # a mesh has chosen its layout
+        if is_linked or is_known:
+            return
+        if len(state.replicas) > 1:
             hosts = sum(len(each.hosts) for each in state.replicas)
             self._supervisor.record(Kind.SEPARATE, replicas=len(state.replicas), hosts=hosts)
 
     def _check_resumed(self, replica: int, step: int | None, loaded: bool | None = None) -> None:
-        if self.resume and (warning := self.resume.check_start(replica, step, loaded)):
+        """Records a warning if the program has not continued from the checkpoint of the earlier job."""
+        if self.resume is None:
+            return
+        if warning := self.resume.check_start(replica, step, loaded):
             self._supervisor.record(Kind.NOTE, **notes.resume(warning))

@@ -292,9 +292,9 @@ class Launcher(abc.ABC):
     def launch(self, request: Launchable) -> StepHandle:
         """Starts a job step. Raises LaunchError if its first process cannot be created."""
 
-    def hold(self) -> str:
-        """Returns why the cluster should not be asked for another job step now, or ''."""
-        return ""
+    def hold_reason(self) -> str | None:
+        """Returns why the cluster should not be asked for another job step now, or None."""
+        return None
 
     @abc.abstractmethod
     def adopt(self, request: Launchable, pid: int) -> StepHandle:

@@ -366,8 +366,8 @@ class Simulation:
 
     # --- Effects ----------------------------------------------------------------------------------------------------
 
-    def hold(self) -> str:
-        return ""
+    def hold_reason(self) -> str | None:
+        return None
 
     def launch(self, r: Replica, step: int) -> tuple[int, str]:
         dead = sorted(self._dead.intersection(r.hosts))

@@ -292,8 +292,8 @@ class Simulation:
 
     # --- Steps, as the controller calls them ---------------------------------------------------------------------
 
-    def hold(self) -> str:
-        return ""
+    def hold_reason(self) -> str | None:
+        return None
 
     def launch(self, replica: Replica, number: int) -> tuple[int, str]:
         agents = [Agent(replica.id, number, index, host) for index, host in enumerate(replica.hosts)]

@@ -86,7 +86,7 @@ class World:
         self.effects.append(f"clear {replica.id}.{replica.attempt}")
         self.asked[replica.id] = "clear"
 
-    def hold(self) -> str:
+    def hold_reason(self) -> str | None:
         return self.held
 
     def end_step(self, replica: Replica, grace: float) -> None:

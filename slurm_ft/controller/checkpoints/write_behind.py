@@ -44,12 +44,18 @@ def describe(manifest: Manifest) -> str:
     return f"the state of step {manifest.step} ({format_bytes(manifest.size)})"
 
 
+def _store_step(event: Event, steps_by_replica: dict[int, int]) -> None:
+    steps_by_replica[event.replica or 0] = get_int(event.data, "step") or 0
+
+
 def _is_reported_by(manifest: Manifest, event: Event) -> bool:
     reported = event.replica, event.data.get("attempt"), event.data["step"]
     return (manifest.replica, manifest.attempt, manifest.step) == reported
 
 
 class WriteBehind:
+    """Asks the keepers what they hold whenever that may have changed, and starts and tracks their writes."""
+
     def __init__(
         self,
         paths: RunPaths,
@@ -105,8 +111,11 @@ class WriteBehind:
 
     def _lacks_last_steps(self, manifest: Manifest) -> bool:
         """Returns whether the run is stopping, and the state is a snapshot from before the stop."""
-        saved = (steps.get(manifest.replica, math.inf) for steps in (self.saved_at_stop, self.paused_at_stop))
-        return bool(self._supervisor.state.stop) and manifest.is_sharded and manifest.step < min(saved)
+        if not self._supervisor.state.stop or not manifest.is_sharded:
+            return False
+        saved_step = self.saved_at_stop.get(manifest.replica, math.inf)
+        paused_step = self.paused_at_stop.get(manifest.replica, math.inf)
+        return manifest.step < min(saved_step, paused_step)
 
     def record_result(self, manifest: Manifest, **result: Unpack[JitOutcome]) -> None:
         """Records that storage has a state, or that it is lost."""
@@ -142,14 +151,18 @@ class WriteBehind:
         self.index.observe(event)
         if event.kind in TRIGGERS:
             self.request()
-        elif event.kind is Kind.CHECKPOINT_ENDED and event.data.get("complete") and self._supervisor.state.stop:
-            self.saved_at_stop[event.replica or 0] = get_int(event.data, "step") or 0
+        elif event.kind is Kind.CHECKPOINT_ENDED:
+            if event.data.get("complete") and self._supervisor.state.stop:
+                _store_step(event, self.saved_at_stop)
         elif event.kind is Kind.SAVE_PAUSED and not event.data.get("error"):
-            self.paused_at_stop[event.replica or 0] = get_int(event.data, "step") or 0
+            _store_step(event, self.paused_at_stop)
 
     async def run(self) -> None:
         self.request()  # an earlier controller may have left a write unfinished
-        while await self._wanted.wait() and not self.is_last_chance:
+        while True:
+            await self._wanted.wait()
+            if self.is_last_chance:
+                return
             self._wanted.clear()
             if self.is_needed:
                 await self.start_writes()
@@ -174,23 +187,28 @@ class WriteBehind:
         self.writes = {key: write for key, write in self.writes.items() if self.is_last_chance or not write.error}
 
     def _report(self, write: Write) -> None:
-        state = describe(write.manifest)
         if write.place is not None:
-            # The job may be killed before the last write can say so.
-            is_fallback = self._is_hurried and not write.is_last_chance and self._lacks_last_steps(write.manifest)
-            written = f"the keepers have written {state} to {write.place}"
-            if is_fallback:
-                self._supervisor.note(f"{written}; unless the ranks still save, any later steps will be repeated")
-            else:
-                self._supervisor.record(Kind.NOTE, **notes.routine(written))
-            self._record_stored(write.manifest)
-            self.request()
+            self._report_success(write)
         elif write.error and not self.is_last_chance:
             self._retry_at = time.monotonic() + RETRY_INTERVAL
-            if write.manifest.name not in self._warned:
-                self._warned.add(write.manifest.name)
-                problem = f"{state} is only in memory, because it cannot be written: {write.error}"
-                self._supervisor.note(f"warning: {problem}")
+            self._warn_once(write)
+
+    def _report_success(self, write: Write) -> None:
+        written = f"the keepers have written {describe(write.manifest)} to {write.place}"
+        is_precaution = self._is_hurried and not write.is_last_chance
+        if is_precaution and self._lacks_last_steps(write.manifest):
+            # The job may be killed before the last write can say so.
+            self._supervisor.note(f"{written}; unless the ranks still save, any later steps will be repeated")
+        else:
+            self._supervisor.record(Kind.NOTE, **notes.routine(written))
+        self._record_stored(write.manifest)
+        self.request()
+
+    def _warn_once(self, write: Write) -> None:
+        if write.manifest.name not in self._warned:
+            self._warned.add(write.manifest.name)
+            state = describe(write.manifest)
+            self._supervisor.note(f"warning: {state} is only in memory, because it cannot be written: {write.error}")
 
     def training_replicas(self) -> set[int]:
         """Returns the replicas whose ranks could hand over a newer state."""
@@ -239,13 +257,14 @@ class WriteBehind:
         A write of the same state is repeated only when the run is ending.
         """
         previous = self.writes.get(manifest.training)
-        if previous is not None and previous.manifest.name == manifest.name:
-            if previous.is_running or not self.is_last_chance:
+        if previous is not None:
+            if previous.manifest.name == manifest.name:
+                if previous.is_running or not self.is_last_chance:
+                    return
+            elif self._must_not_replace(previous):
                 return
-        elif previous is not None and self._must_not_replace(previous):
-            return
-        elif previous is not None:
-            previous.cancel()
+            else:
+                previous.cancel()
         needs_copy = not manifest.is_sharded and self._keepers.copies > 1  # a snapshot has its own
         if needs_copy and not self.is_last_chance:
             copy_lone_pieces(self.remote, found.holdings, manifest, situation.hosts)

@@ -39,7 +39,9 @@ class Deputy:
         self._has_reported = False
         self._starts = Counter[str]()
 
-    async def run(self, state: Callable[[], RunState], hold: Callable[[], str], excluded: Collection[str]) -> None:
+    async def run(
+        self, state: Callable[[], RunState], hold_reason: Callable[[], str | None], excluded: Collection[str]
+    ) -> None:
         """Launches it on a node that is not `excluded`, and again after it has exited or its node was lost."""
         lost: _Step | None = None
         while state().ended is None:
@@ -51,7 +53,7 @@ class Deputy:
                 if hosts and self._step is lost:
                     await self.end()
                 hosts = [host for host in hosts if self._starts[host] < MAX_LAUNCHES]
-                if self._step is None and hosts and not hold():
+                if self._step is None and hosts and not hold_reason():
                     self._launch(hosts[-1])  # a spare, if there is one
             await asyncio.sleep(LAUNCH_INTERVAL)
 

@@ -70,14 +70,14 @@ class Standbys:
         self._ready: dict[str, bytes] = {}  # the connection of each one that has finished its imports
         self._starts = Counter[str]()
 
-    async def run(self, state: Callable[[], RunState], hold: Callable[[], str]) -> None:
+    async def run(self, state: Callable[[], RunState], hold_reason: Callable[[], str | None]) -> None:
         """Launches missing standby agents one at a time, while the run is in a steady state and launches are not on
-        `hold`."""
+        `hold_reason`."""
         while self._mode != "off":
             await asyncio.sleep(LAUNCH_INTERVAL)
             current = state()
             host = self._next_host(current)
-            if host and is_steady(current) and not hold():
+            if host and is_steady(current) and not hold_reason():
                 self._launch(host)
 
     def _next_host(self, state: RunState) -> str:

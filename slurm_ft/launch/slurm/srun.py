@@ -102,8 +102,8 @@ class SrunLauncher(Launcher):
         self._listing = StepListing(allocation.slurm_id, budget=self._budget)
         self._throttled_timeout = THROTTLED_FRACTION * launch_timeout if allocation.rate_limit else math.inf
 
-    def hold(self) -> str:
-        return "" if self._budget.has(SRUN_RPCS) else RATE_LIMITED
+    def hold_reason(self) -> str | None:
+        return None if self._budget.has(SRUN_RPCS) else RATE_LIMITED
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [list(hosts)]
@@ -328,7 +328,10 @@ class SrunStep(CoupledStep):
                 remaining -= time.monotonic() - started
 
     async def _cancel(self, number: signal.Signals) -> None:
-        for step_id in await self._listing.ids(self.request.name, FRESH_LISTING) or ():
+        step_ids = await self._listing.ids(self.request.name, FRESH_LISTING)
+        if step_ids is None:  # Slurm is unreachable
+            return
+        for step_id in step_ids:
             await self._listing.signal(step_id, number)
 
 

@@ -49,7 +49,7 @@ def test_launch_waits_for_a_stalled_file_system_but_not_for_a_full_disk(
     assert written.wait(30)
     while error is not None and controller.recorder.writer.backlog is None:  # until the writer thread reports the error
         pass
-    assert bool(controller.supervisor.effects.hold()) is held
+    assert bool(controller.supervisor.effects.hold_reason()) is held
     unblock.set()
     controller.recorder.writer.set_write_hook(lambda: None)
     assert controller.recorder.writer.close()

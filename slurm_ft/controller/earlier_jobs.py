@@ -33,7 +33,8 @@ def previous_spec(paths: RunPaths) -> RunSpec | None:
     """Returns the spec of the last job that started here, if any. Raises UsageError for a damaged file."""
     if not os.path.exists(paths.spec):
         return None
-    spec = RunSpec.from_json(read_json(paths.previous_spec if os.path.exists(paths.previous_spec) else paths.spec))
+    file = paths.previous_spec if os.path.exists(paths.previous_spec) else paths.spec
+    spec = RunSpec.from_json(read_json(file))
     return spec if log_size(paths.events) else None
 
 
@@ -49,7 +50,8 @@ def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
             f"the run folder `{paths.root}` holds another run: it ran `{old}`, and this is `{new}`",
             "add --force-resume to resume from its checkpoint anyway, or use a new --run-dir to start from step 0",
         )
-    if not spec.replica.hooks and previous.replica.hooks and _needs_hooks_to_resume(paths, previous):
+    drops_hooks = previous.replica.hooks and not spec.replica.hooks
+    if drops_hooks and _needs_hooks_to_resume(paths, previous):
         raise RunFolderError(
             f"the run folder `{paths.root}` has a training state that only the hooks can resume",
             "drop --no-hooks, or use a new --run-dir; with --force-resume the program may overwrite its checkpoints",
@@ -63,8 +65,10 @@ def _needs_hooks_to_resume(paths: RunPaths, previous: RunSpec) -> bool:
     directory = jit_directory(paths, previous)
     for entry in filter(None, map(optional.read_journal_entry, directory.glob("*/*"))):
         has_files = any(not each.path.startswith("step:") for each in entry.checkpoints)
-        is_adapters = entry.directories is not None or "output_dir" in entry.outputs
-        if has_files or (is_adapters and jit_checkpoints(directory)):
+        if has_files:
+            return True
+        belongs_to_adapter = entry.directories is not None or "output_dir" in entry.outputs
+        if belongs_to_adapter and jit_checkpoints(directory):
             return True
     return False
 
@@ -140,9 +144,11 @@ class Resume:
         """Prefers the just-in-time checkpoints that are newer. Returns a warning if this job cannot find them."""
         for replica, ordinary in enumerate(self._checkpoints):
             saved = history.jit.current.get(replica)
-            if saved is None or (ordinary and ordinary.step >= saved.data["step"]):
+            if saved is None:
                 continue
             step = saved.data["step"]
+            if ordinary and ordinary.step >= step:
+                continue
             directory = jit_directory(paths, spec)
             if not self._jit_directory and not jit_checkpoints(directory):
                 return [f"warning: the just-in-time checkpoint of step {step} is not in {directory}: check --jit-dir"]
@@ -151,17 +157,20 @@ class Resume:
         return []
 
     def _starting_point(self) -> list[str]:
+        """Returns the notes that say where this job is expected to resume."""
         notes = []
-        if self._recorded and (newest := self._recorded[0]).get("path") and not os.path.exists(newest["path"]):
-            notes.append(f"warning: the checkpoint of step {newest['step']} is missing: {newest['path']}")
-        if available := set(filter(None, self._checkpoints)):
-            step, path = min(available)
-            lost = f" (the run had reached step {self._reached})" if self._reached > step else ""
-            kind = "just-in-time checkpoint" if path and path == self._jit_directory else "checkpoint"
-            notes.append(f"resuming from the {kind} of step {step}{lost}{f': {path}' if path else ''}")
+        if self._recorded:
+            newest = self._recorded[0]
+            if newest.get("path") and not os.path.exists(newest["path"]):
+                notes.append(f"warning: the checkpoint of step {newest['step']} is missing: {newest['path']}")
+        available = {point for point in self._checkpoints if point is not None}
+        if available:
+            oldest = min(available)
+            notes.append(self._describe(oldest))
             if len(available) > 1:
-                notes.append(f"each replica has its own checkpoint, of step {step} to {max(available).step}")
-            if lacking := [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]:
+                notes.append(f"each replica has its own checkpoint, of step {oldest.step} to {max(available).step}")
+            lacking = [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]
+            if lacking:
                 notes.append(f"warning: these replicas have no checkpoint and start from step 0: {', '.join(lacking)}")
         elif self._has_progress:
             progress = f"had reached step {self._reached}" if self._reached else "has trained before"
@@ -171,25 +180,41 @@ class Resume:
             )
         return notes
 
-    def check_start(self, replica: int, step: int | None, loaded: bool | None = None) -> str:
+    def _describe(self, point: _ResumePoint) -> str:
+        is_jit = bool(point.path) and point.path == self._jit_directory
+        kind = "just-in-time checkpoint" if is_jit else "checkpoint"
+        note = f"resuming from the {kind} of step {point.step}"
+        if self._reached > point.step:
+            note += f" (the run had reached step {self._reached})"
+        if point.path:
+            note += f": {point.path}"
+        return note
+
+    def check_start(self, replica: int, step: int | None, loaded: bool | None = None) -> str | None:
         """Returns a warning, once per job, if a replica's first sign of progress shows that it has not resumed.
 
         A program that reports no `step` is judged by whether it has `loaded` anything with torch.load.
         """
+        if replica not in self._unchecked:
+            return None
         # If an earlier job has reported steps, this one will too, and a step says more than a call of torch.load.
-        can_judge = step is not None or (loaded is not None and not self._reached)
-        if replica not in self._unchecked or not can_judge:
-            return ""
+        if step is None and (loaded is None or self._reached):
+            return None
         self._unchecked.remove(replica)
-        checkpoint = self._checkpoints[replica]
-        if step is None and self._has_progress and not loaded:
-            problem = "trains without having called torch.load: it has probably started from step 0"
-        elif step is not None and checkpoint and step < checkpoint.step:
-            problem = f"is at step {step}: the program has not loaded the checkpoint of step {checkpoint.step}"
-        elif step is not None and not checkpoint and step < self._reached:
-            problem = f"is back at step {step}, and the run had reached step {self._reached}"
-        else:
-            return ""
+        problem = self._problem_at_start(self._checkpoints[replica], step, loaded)
+        if problem is None:
+            return None
         self._unchecked.clear()
         subject = f"replica {replica}" if len(self._checkpoints) > 1 else "this job"
         return f"warning: {subject} {problem}"
+
+    def _problem_at_start(self, checkpoint: _ResumePoint | None, step: int | None, loaded: bool | None) -> str | None:
+        if step is None:
+            if self._has_progress and not loaded:
+                return "trains without having called torch.load: it has probably started from step 0"
+        elif checkpoint is not None:
+            if step < checkpoint.step:
+                return f"is at step {step}: the program has not loaded the checkpoint of step {checkpoint.step}"
+        elif step < self._reached:
+            return f"is back at step {step}, and the run had reached step {self._reached}"
+        return None

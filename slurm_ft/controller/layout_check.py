@@ -32,6 +32,8 @@ UNVERIFIED = (
 
 @dataclass
 class LayoutCheck:
+    """Records whether the layout suits the program, once a rank has reported how that uses replicas."""
+
     spec: RunSpec
     supervisor: Supervisor
     _has_noted: bool = False
@@ -40,13 +42,21 @@ class LayoutCheck:
     def settled(self) -> bool:
         """Whether the layout stays as it is, so that ranks need not wait."""
         state = self.supervisor.state
-        return state.relaunch is None and (state.layout_confirmed or self.spec.layout not in CHECKED)
+        if state.relaunch is not None:
+            return False
+        return state.layout_confirmed or self.spec.layout not in CHECKED
+
+    @property
+    def _is_undecided(self) -> bool:
+        """Whether the layout is still a guess, and the run goes on."""
+        state = self.supervisor.state
+        return not self.settled and state.relaunch is None and not state.stop
 
     def on_use(self, use: str) -> None:
-        """Decides on the first report of any rank."""
-        state = self.supervisor.state
-        if self.settled or state.relaunch is not None or state.stop:
+        """Confirms the layout or orders a relaunch. The first report of any rank decides."""
+        if not self._is_undecided:
             return
+        state = self.supervisor.state
         nodes = self.spec.replicas * self.spec.replica.hosts
         has_results = state.uses_torchft or state.first_done is not None  # which a relaunch would throw away
         replicas = self.spec.replicas if has_results else needed_replicas(self.spec.replicas, nodes, use)
@@ -61,10 +71,10 @@ class LayoutCheck:
         self.supervisor.record(Kind.LAYOUT, use=use, replicas=replicas, relaunch=relaunch, what=what)
 
     def on_rank_done(self) -> None:
-        """Says so if several replicas were a guess that no rank has checked, as with a compiled optimizer step."""
-        state = self.supervisor.state
-        is_unverified = not self.settled and state.relaunch is None and not state.uses_torchft
-        if is_unverified and self.spec.replicas > 1 and not state.stop and not self._has_noted:
+        """Warns once if several replicas were a guess that no rank has checked, as with a compiled optimizer step."""
+        if self._has_noted or not self._is_undecided:
+            return
+        if self.spec.replicas > 1 and not self.supervisor.state.uses_torchft:
             self._has_noted = True
             self.supervisor.note(UNVERIFIED)
 

@@ -1,5 +1,6 @@
-"""Connects planned moves (core/move_state.py) to the agents and to the user's requests. The snapshot for a stop
-(core/saves.py) is taken with the same pause.
+"""Connects planned moves (core/move_state.py) to the agents and to the user's requests.
+
+A move pauses the ranks. The snapshot for a stop (core/saves.py) is taken with the same pause.
 
 Each heartbeat says which pause the agent knows of and how far its ranks are. So a lost command or a restart of the
 controller is made up for by the next heartbeat.
@@ -33,6 +34,8 @@ from slurm_ft.wire import protocol
 
 
 class MoveCoordinator:
+    """Asks the ranks to pause, and records when they have."""
+
     def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: CheckpointIndex) -> None:
         self._policy = policy
         self._supervisor = supervisor
@@ -53,7 +56,7 @@ class MoveCoordinator:
         status = message.get("pause")
         if state.save and replica.id in state.awaited_snapshots:
             self._await_snapshot(peer, replica, state.save, status)
-        elif move is None or move.replica != replica.id or move.attempt != replica.attempt:
+        elif move is None or (move.replica, move.attempt) != (replica.id, replica.attempt):
             if status and not status["id"].endswith(STOP):  # its move was called off, so let the ranks continue
                 self._send(peer, replica, id="", method="")
         elif status is None or status["id"] != move.id:
@@ -76,14 +79,17 @@ class MoveCoordinator:
         if status is None or status["id"] != save.pause_id:
             self._send(peer, replica, save.pause_id, STOP)
             return
+        if "step" not in status:  # the ranks have not paused yet
+            return
         error = status.get("error", "")
         has_failed = error not in ("", TRAINING_HAS_ENDED)  # at the end, other nodes may still save the final state
-        if "step" in status and (self._note_pause(peer, replica, save.pause_id) or has_failed):
+        all_paused = self._note_pause(peer, replica, save.pause_id)
+        if all_paused or has_failed:
             result = {"step": status["step"], "error": error}
             self._supervisor.record(Kind.SAVE_PAUSED, replica.id, id=save.id, attempt=replica.attempt, **result)
 
     def _note_pause(self, peer: Peer, replica: Replica, id: str) -> bool:
-        """Returns whether all nodes of the replica have now paused for this request."""
+        """Notes that a node has paused for a request. Returns whether all nodes of its replica now have."""
         self._paused[replica.id, peer.index] = id
         return all(self._paused.get((replica.id, index)) == id for index in range(len(replica.hosts)))
 
@@ -92,7 +98,10 @@ class MoveCoordinator:
         self._peers.send_to_host(replica.id, peer.index, command)
 
     def _record_methods(self, replica: Replica, methods: list[str]) -> None:
-        """Logs the methods from when a replica should first move. Most never do, and leave nothing in the log."""
+        """Records by which methods a replica can move, once it has first been due to move.
+
+        Most replicas never are, and leave nothing in the log.
+        """
         state = self._supervisor.state
         known = state.moves.methods.get(replica.id)
         if known == (replica.attempt, tuple(methods)):
@@ -112,7 +121,9 @@ class MoveCoordinator:
             for _, peer in self._peers.of(number):
                 self._send(peer, state.replicas[number], state.save.pause_id, STOP)
         move = state.moves.current
-        if move and move.saved_at is not None and move.paused_at is None and self._catalog.is_published:
+        if move is None or move.paused_at is not None:
+            return
+        if move.saved_at is not None and self._catalog.is_published:
             self._supervisor.record(Kind.MOVE_PAUSED, move.replica, id=move.id, step=move.step, error="")
 
     async def poll_requests(self, paths: RunPaths, files: IOThread, events: EventWriter) -> None:

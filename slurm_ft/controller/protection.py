@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -38,8 +38,9 @@ UNATTACHED = (
 
 
 class ProtectionTracker:
-    """A node's descriptions hold until it sends others, so a restart alone changes nothing.
+    """Combines the nodes' descriptions of the training state into the statement of protection.
 
+    A node's descriptions hold until it sends others, so a restart alone changes nothing.
     `copies` is the number of nodes that hold each of the keepers' snapshots.
     """
 
@@ -62,9 +63,10 @@ class ProtectionTracker:
         self._temporary_folders: set[str] = set()  # the log has warned of them
 
     def restore(self, history: History, same_session: bool) -> None:
-        """Each job's log gets the statement, but a run is verified only once."""
+        """Continues from the event log. Each job's log gets the statement, but a run is verified only once."""
         self._stated = history.protection if same_session else None
-        self._must_verify = self._must_verify and not history.protection_verified
+        if history.protection_verified:
+            self._must_verify = False
 
     def on_heartbeat(self, peer: Peer, descriptions: list[Packet]) -> None:
         if self._spec.roles:  # the state of a Monarch job is in its actors, which the ranks cannot describe
@@ -86,10 +88,10 @@ class ProtectionTracker:
 
     def on_checkpoint(self) -> None:
         """Warns of a checkpoint that will be deleted with its pod. The final one is too late for the statement."""
-        self._warn_of({self._temporary_folder(each) for each in self._newest_checkpoints()})
+        self._warn_of(self._temporary_folders_of(self._newest_checkpoints()))
 
     def _warn_of(self, folders: set[str]) -> None:
-        for folder in sorted(folders - self._temporary_folders - {""}):
+        for folder in sorted(folders - self._temporary_folders):
             self._temporary_folders.add(folder)
             self._supervisor.note(notes.WARNING_PREFIX + describe_temporary(folder))
 
@@ -103,10 +105,16 @@ class ProtectionTracker:
         newest = filter(None, map(index.newest, index.owners))
         return [each for each in newest if each.path and each.t >= self._supervisor.state.started]
 
-    def _temporary_folder(self, checkpoint: Checkpoint) -> str:
-        """Returns the folder that holds a checkpoint or its model, if that is deleted with a pod, and otherwise ''."""
-        paths = filter(None, (checkpoint.model, checkpoint.absolute_path or checkpoint.path))
-        return next((os.path.dirname(path) for path in paths if self._backend.is_temporary(path)), "")
+    def _temporary_folder(self, checkpoint: Checkpoint) -> str | None:
+        """Returns the folder that holds a checkpoint or its model, if that is deleted with a pod."""
+        for path in (checkpoint.model, checkpoint.absolute_path or checkpoint.path):
+            if path and self._backend.is_temporary(path):
+                return os.path.dirname(path)
+        return None
+
+    def _temporary_folders_of(self, checkpoints: Iterable[Checkpoint]) -> set[str]:
+        folders = (self._temporary_folder(checkpoint) for checkpoint in checkpoints)
+        return {folder for folder in folders if folder}
 
     def check(self) -> None:
         """Records the statement if it has changed. The cost grows with the number of replicas."""
@@ -123,12 +131,15 @@ class ProtectionTracker:
         if statement != self._stated:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
+        self._enforce(setup)
+
+    def _enforce(self, setup: Setup) -> None:
+        """Stops a run that a preset cannot resume, or that lacks the required protection."""
         has_mismatch = setup.temporary_folder or any(description.mismatch for description in self._descriptions)
+        must_verify_again = self._spec.policy.require_protection and has_mismatch
         if self._needs_arguments and any(not description.world for description in self._descriptions):
-            self._supervisor.record(
-                Kind.STOP_REQUESTED, why=UNATTACHED, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT
-            )
-        elif self._must_verify or (self._spec.policy.require_protection and has_mismatch):
+            self._stop(UNATTACHED)
+        elif self._must_verify or must_verify_again:
             self._verify(replace(setup, absent=0))  # a node that is down says nothing about the program
 
     def _verify(self, setup: Setup) -> None:
@@ -140,8 +151,10 @@ class ProtectionTracker:
             self._supervisor.record(Kind.NOTE, **note)
         elif not statement.protected and not statement.is_unverified and all(settled):
             cost = statement.job if setup.temporary_folder else statement.rank
-            why = f"--require-protection: a failure would cost {cost.text}: {'; '.join(statement.causes)}"
-            self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)
+            self._stop(f"--require-protection: a failure would cost {cost.text}: {'; '.join(statement.causes)}")
+
+    def _stop(self, why: str) -> None:
+        self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)
 
     def _setup(self, replica: int) -> Setup:
         spec = self._spec
@@ -149,7 +162,7 @@ class ProtectionTracker:
         defaults = self._checkpoints.program_defaults
         newest = self._newest_checkpoints()
         # A script may upload its final model, which --require-protection must not interrupt.
-        temporary_folders = (self._temporary_folder(each) for each in newest if not each.final)
+        temporary_folders = self._temporary_folders_of(each for each in newest if not each.final)
         has_lasting_checkpoint = any(not self._temporary_folder(each) for each in newest)
         return Setup(
             replicas=len(state.replicas),

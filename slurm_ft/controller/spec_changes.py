@@ -41,7 +41,7 @@ def program_of(command: Sequence[str]) -> str:
     if argv[0] == "titan":
         defaults = {option.opts[0]: option.default for option in titan.command.params}
         return f"titan{_titan_config(argv, defaults)}"
-    if detect_launcher(argv) or not (is_python(argv[0]) or argv[0].endswith(".py")):
+    if detect_launcher(argv) or not _is_python_or_script(argv[0]):
         argv = _unwrap(argv)
     argv = split_program_flag(argv)
     index = program_index(argv) if is_python(argv[0]) else None
@@ -51,30 +51,45 @@ def program_of(command: Sequence[str]) -> str:
     if first == "-c":
         return f"python -c <code {zlib.crc32(ascii(value).encode()):08x}>"
     if first == "-m":
-        return f"python -m {value}{_titan_config(argv, {}) if 'titan' in value else ''}"
+        config = _titan_config(argv, {}) if "titan" in value else ""
+        return f"python -m {value}{config}"
     return Path(first).name
+
+
+def _is_python_or_script(argument: str) -> bool:
+    return is_python(argument) or argument.endswith(".py")
 
 
 def _split_shell(command: Sequence[str]) -> tuple[str, ...]:
     """Splits the string of `bash -c STRING` into arguments."""
-    if Path(command[0]).name in SHELLS and len(command) > 2 and re.fullmatch(r"-\w*c", command[1]):
+    has_string = len(command) > 2 and re.fullmatch(r"-\w*c", command[1])
+    if Path(command[0]).name in SHELLS and has_string:
         with contextlib.suppress(ValueError):
-            return (*shlex.split(command[2]), *command[3:]) or tuple(command)
+            if arguments := (*shlex.split(command[2]), *command[3:]):
+                return arguments
     return tuple(command)
 
 
 def _unwrap(argv: tuple[str, ...]) -> tuple[str, ...]:
     """Returns what a shell, a launcher or a wrapper such as `env` or `uv run` starts."""
+    inner: tuple[str, ...] = ()
     if Path(argv[0]).name in SHELLS:
-        return tuple(arg for arg in argv[1:] if not arg.startswith("-")) or argv
-    wraps_python = detect_launcher(argv) or any(is_python(arg) or arg.endswith(".py") for arg in argv)
-    return (strip_launcher(argv) if wraps_python else ()) or argv
+        inner = tuple(arg for arg in argv[1:] if not arg.startswith("-"))
+    elif detect_launcher(argv) or any(map(_is_python_or_script, argv)):
+        inner = strip_launcher(argv)
+    return inner or argv
 
 
 def _titan_config(argv: Sequence[str], defaults: Mapping[str, Any]) -> str:
-    values = {**defaults, **dict(pairwise(part for arg in argv for part in arg.split("=", 1)))}
-    chosen = ((name, values.get(name)) for name in ("--module", "--config"))
-    return "".join(f" {name} {value}" for name, value in chosen if value and isinstance(value, str))
+    """Returns the options that select torchtitan's model, each after a space."""
+    words = [part for arg in argv for part in arg.split("=", 1)]
+    values = {**defaults, **dict(pairwise(words))}  # maps each word to the next, and so each option to its value
+    options = ""
+    for name in ("--module", "--config"):
+        value = values.get(name)
+        if value and isinstance(value, str):
+            options += f" {name} {value}"
+    return options
 
 
 def changes(old: RunSpec, new: RunSpec) -> list[str]:

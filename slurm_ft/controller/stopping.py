@@ -119,28 +119,41 @@ class Stopper:
                 self.effects.end_step(replica, self.policy.kill_grace)
 
     def _on_signal(self, why: str, code: int) -> None:
-        """Runs in the asyncio loop like any other callback, and not in a signal handler."""
-        ends = self.job_ends()
-        earliest, latest = TIME_LIMIT_WINDOW
-        if code == 128 + signal.SIGTERM and ends is not None and earliest <= time.time() - ends <= latest:
+        """Handles a stop signal. Runs in the asyncio loop like any other callback, and not in a signal handler."""
+        is_sigterm = code == 128 + signal.SIGTERM
+        if is_sigterm and self._is_at_time_limit():
             why = "the job reached its time limit"
-        if self.is_job_step and self.supervisor.state.stop and code == 128 + signal.SIGTERM:
+        may_begin_grace_time = is_sigterm and self.is_job_step
+        if may_begin_grace_time and self.supervisor.state.stop:
             self._unexplained_signal = why  # it must not cut the checkpoint short if there is time for that
         else:
             self._obey_signal(why, code)
         self.check_preemption()
 
+    def _is_at_time_limit(self) -> bool:
+        ends = self.job_ends()
+        if ends is None:
+            return False
+        earliest, latest = TIME_LIMIT_WINDOW
+        return earliest <= time.time() - ends <= latest
+
     def signal_explained(self, preemption: Preemption | None) -> None:
-        """Takes the result of `check_preemption`."""
+        """Obeys a deferred SIGTERM, unless `check_preemption` has found that it only began a grace time."""
         why = self._unexplained_signal
         self._unexplained_signal = ""
-        if why and (preemption is None or preemption.is_killing):
+        has_grace_time = preemption is not None and not preemption.is_killing
+        if why and not has_grace_time:
             self._obey_signal(why, 128 + signal.SIGTERM)
 
     def _is_useless_warning(self, why: str, code: int) -> bool:
-        """A Monarch program that would neither save nor be requeued keeps the last minutes of its job."""
+        """Returns whether this is a time limit warning that is better ignored.
+
+        A Monarch program that would neither save nor be requeued keeps the last minutes of its job.
+        """
         is_warning = (why, code) == SIGNALS[signal.SIGUSR2]
-        return is_warning and bool(self.supervisor.state.roles) and not (self.policy.requeue or self.takes_requests())
+        if not is_warning or not self.supervisor.state.roles:
+            return False
+        return not self.policy.requeue and not self.takes_requests()
 
     def _obey_signal(self, why: str, code: int) -> None:
         if self._is_useless_warning(why, code):

@@ -64,6 +64,7 @@ class Collector:
         return self._unable.get((replica.id, 0)) == replica.attempt
 
     def report(self, replica: int, host: int, message: CheckpointReport, torchft: bool, now: float) -> None:
+        """Handles a node's report of the start or the end of a write. `host` is the node's index in its replica."""
         state = self._state()
         key = (message["attempt"], message["id"])
         if (Kind.CHECKPOINT_ENDED, replica, *key) in self._recorded:
@@ -71,11 +72,12 @@ class Collector:
         # saved() reports only the end of a write, which may have started at any time since the previous one.
         earliest_start = max(state.started, self._previous.get(replica, 0.0))
         since = now - message["age"] if message["timed"] else earliest_start
-        shared = torchft or state.is_one_training or len(state.replicas) == 1
-        own_steps = state.replicas[replica].sync_steps
-        writes = "results" not in message or any(part["wrote"] for part in message["results"])  # few replicas do
-        peers_are_ahead = shared and writes and any(peer.sync_steps > own_steps for peer in state.replicas)
-        write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since, peers_are_ahead))
+        writes = self._writes.setdefault(replica, {})
+        if key not in writes:
+            shared = torchft or state.is_one_training or len(state.replicas) == 1
+            peers_are_ahead = shared and self._writes_behind_peers(replica, message)
+            writes[key] = _Write(message, shared, since, peers_are_ahead)
+        write = writes[key]
         write.since = min(write.since, since)
         if "results" in message:
             write.hosts[host] = message["results"]
@@ -92,6 +94,14 @@ class Collector:
                 format=message["format"],
             )
             self._record(Kind.CHECKPOINT_STARTED, replica, **_without_empty(data))
+
+    def _writes_behind_peers(self, replica: int, message: CheckpointReport) -> bool:
+        """Returns whether the replica writes this checkpoint, although a peer has a newer state."""
+        if "results" in message and not any(part["wrote"] for part in message["results"]):
+            return False  # the common case, which must not scan all replicas
+        replicas = self._state().replicas
+        own_steps = replicas[replica].sync_steps
+        return any(peer.sync_steps > own_steps for peer in replicas)
 
     def _end_finished(self, replica: int) -> None:
         """Ends the writes that all expected nodes have reported, and gives up the oldest if too many are open."""
@@ -125,7 +135,8 @@ class Collector:
         announced = (Kind.CHECKPOINT_STARTED, replica, first["attempt"], first["id"]) in self._recorded
         # One replica that expects a final checkpoint is enough to notice that nobody wrote it.
         expected = data["final"] and not state.writes.final_writer and not state.writes.final_error
-        if data["complete"] or data["error"] or announced or expected:
+        has_outcome = data["complete"] or data["error"]
+        if has_outcome or announced or expected:
             requested = state.save is not None and state.save.id.startswith(first["id"])  # see BY_REPLICA
             data |= {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
             data["behind"] = write.peers_were_ahead and not data["final"] and self._peer_saved_later(replica, data)
@@ -146,7 +157,8 @@ def _combine(write: _Write, results: Sequence[Packet]) -> CheckpointWrite:
     completion = judge([Part.of(result) for result in results])
     error = ""
     if completion is Completion.FAILED:
-        error = next(f"rank {result['rank']}: {result['error']}" for result in results if result["error"])
+        failed = next(result for result in results if result["error"])
+        error = f"rank {failed['rank']}: {failed['error']}"
     elif completion is Completion.MIXED_STEPS:
         error = "its ranks saved different steps"
     # For each key, the first rank that has a value decides.

@@ -50,8 +50,11 @@ class _Writer:
 
 
 class FinalSaves:
-    """`clock` is that of the event log, and `now` is from time.monotonic(). `stalled` returns the replicas
-    beside which a second writer may start."""
+    """Answers the replicas that ask whether they are to write the final model.
+
+    `clock` is that of the event log, and `now` is from time.monotonic(). `stalled` returns the replicas beside which a
+    second writer may start.
+    """
 
     def __init__(
         self,
@@ -69,7 +72,7 @@ class FinalSaves:
         self._training = training
         self._hangs = hangs
         self._clock = clock
-        self._write_timeout = GRACE_FACTOR * policy.hang_after or policy.save_timeout
+        self._write_timeout = GRACE_FACTOR * policy.hang_after if policy.hang_after else policy.save_timeout
         self._outage_timeout = policy.outage_timeout
         self._chosen: _Writer | None = None
         self._first_asked: dict[str, float] = {}  # by the ID of the save
@@ -81,22 +84,25 @@ class FinalSaves:
         return self._supervisor.state
 
     def turn(self, number: int, request: FinalSave, now: float) -> Turn:
-        """Returns what a replica is to do, which has called the final save."""
+        """Tells a replica that has called the final save whether to write, wait, leave or fail."""
         self._supervisor.flush_all_commits()
-        failed = [(event.replica, event.data["attempt"]) for event in self._failures(request["id"])]
+        failed = self._failed_attempts(request["id"])
         asking = number, request["attempt"]
         has_failed = any(replica == number for replica, _ in failed)
         if not has_failed and self._state.replicas[number].sync_steps >= self._ending_steps:
             self._helped_at = self._clock()  # however late it comes, it must not leave with the last state
         if self._has_ended(request["id"]):
             # Only one raises its error. If all did, the run would restart and train to the same failure again.
-            return "fail" if failed[:1] == [asking] else "leave"
+            has_failed_first = bool(failed) and failed[0] == asking
+            return "fail" if has_failed_first else "leave"
         if self._state.running.get(number) != request["attempt"]:
             return "wait"  # it is being stopped
         self._hangs.excuse(number, now)
         writer = self._writer()
         if writer is None:
-            return "wait" if asking in failed else self._offer(self._state.replicas[number], request)
+            if asking in failed:
+                return "wait"
+            return self._offer(self._state.replicas[number], request)
         if writer.replica == number:
             return "write" if writer.id == request["id"] else "wait"
         self._check(writer, request["silent"])
@@ -115,13 +121,21 @@ class FinalSaves:
             self._peers.send_to_replica(first, command)
 
     def _has_ended(self, id: str) -> bool:
+        """Returns whether a save has succeeded, or has failed for good. An empty `id` stands for any save."""
         ended = self._state.writes.final_ids
         was_tried = id in ended if id else bool(ended)
         return was_tried and not self._passes_on(self._failures(id))
 
     def _failures(self, id: str) -> list[Event]:
+        """Returns the failed writes of a save, unless a later write has succeeded."""
         writes = self._state.writes
-        return [event for event in writes.final_failures if writes.final_error and id in ("", event.data["id"])]
+        if not writes.final_error:
+            return []
+        return [event for event in writes.final_failures if id in ("", event.data["id"])]
+
+    def _failed_attempts(self, id: str) -> list[tuple[int | None, int]]:
+        """Returns the replica and the attempt of each of `_failures`."""
+        return [(event.replica, event.data["attempt"]) for event in self._failures(id)]
 
     def _passes_on(self, failures: list[Event]) -> bool:
         """Returns whether another replica writes after these failures, or may still ask for its turn."""
@@ -134,15 +148,21 @@ class FinalSaves:
             self._helped_at = self._clock()
         has_holder = any(other.sync_steps >= self._ending_steps for other in others)
         waited = self._clock() - max(failures[-1].t, self._helped_at)
-        return bool(others) and waited < (self._outage_timeout if has_holder else REPORT_LAG)
+        patience = self._outage_timeout if has_holder else REPORT_LAG
+        return bool(others) and waited < patience
 
     def _writer(self) -> _Writer | None:
         """Returns the replica that is writing, or is about to."""
-        candidates = [self._chosen] if self._chosen and not self._has_ended(self._chosen.id) else []
+        candidates = []
+        if self._chosen and not self._has_ended(self._chosen.id):
+            candidates.append(self._chosen)
         for event in self._state.writes.open:
             if event.data.get("final") and event.replica is not None:
                 candidates.append(_Writer(event.replica, event.data["attempt"], event.data["id"], event.t))
-        return next(filter(self._may_still_write, candidates), None)
+        for candidate in candidates:
+            if self._may_still_write(candidate):
+                return candidate
+        return None
 
     def _may_still_write(self, writer: _Writer) -> bool:
         replica = self._state.replicas[writer.replica]
@@ -150,10 +170,11 @@ class FinalSaves:
         return is_alive and not self._is_passed_over(replica, writer.id)
 
     def _is_passed_over(self, replica: Replica, id: str) -> bool:
-        failed = [(event.replica, event.data["attempt"]) for event in self._failures(id)]
-        return replica.id in self._stalled() or (replica.id, replica.attempt) in failed
+        """Returns whether the replica's write has stalled or failed, so that the turn goes to another."""
+        return replica.id in self._stalled() or (replica.id, replica.attempt) in self._failed_attempts(id)
 
     def _offer(self, replica: Replica, request: FinalSave) -> Turn:
+        """Answers a replica while nobody writes. It gets the turn, unless a better writer exists or may come."""
         state = self._state
         if self._peers.missing:  # an earlier controller may have chosen one of those
             return "wait"
@@ -174,40 +195,55 @@ class FinalSaves:
         first_may_come = any(self._is_awaited(other, replica, request, waited) for other in able)
         if first_may_come and not request["is_first"] and not state.stop:
             return "wait"
-        if self._chosen and self._chosen.id == request["id"] and self._chosen.replica != replica.id:
-            self._supervisor.note(f"replica {replica.id} writes the final model for replica {self._chosen.replica}")
-        self._chosen = _Writer(replica.id, replica.attempt, request["id"], self._clock())
+        self._choose(replica, request["id"])
         return "write"
 
+    def _choose(self, replica: Replica, id: str) -> None:
+        previous = self._chosen
+        if previous and previous.id == id and previous.replica != replica.id:
+            self._supervisor.note(f"replica {replica.id} writes the final model for replica {previous.replica}")
+        self._chosen = _Writer(replica.id, replica.attempt, id, self._clock())
+
     def _waited(self, request: FinalSave) -> float:
+        """Returns the seconds since this was first called for the request's save."""
         return self._clock() - self._first_asked.setdefault(request["id"], self._clock())
 
     def _will_get_final_model(self, replica: Replica, request: FinalSave) -> bool:
         """Returns whether a replica whose loop has ended early is about to hear from `remind_late_replica`."""
         state = self._state
         can_load = replica.id == 0 and request["id"].startswith(HANDOVER_PREFIX)
-        peers_are_ending = all(other.sync_steps <= self._ending_steps for other in state.replicas)
+        if not can_load or state.stop:
+            return False
         was_reminded = state.first_done is not None and self._clock() - state.first_done > REPORT_LAG
-        return can_load and peers_are_ending and not was_reminded and not state.stop
+        peers_are_ending = all(other.sync_steps <= self._ending_steps for other in state.replicas)
+        return peers_are_ending and not was_reminded
 
     def _is_awaited(self, other: Replica, replica: Replica, request: FinalSave, waited: float) -> bool:
-        """Returns whether the turn is kept for `other`. A script may prepare the model in its first replica alone, for
-        example by loading the best weights after an evaluation."""
+        """Returns whether the turn is kept for `other`, although `replica` asks for it.
+
+        A script may prepare the model in its first replica alone, for example by loading the best weights after an
+        evaluation.
+        """
         may_write_in_its_place = other.id > replica.id and replica.id in self._state.writes.failed
+        lacks_state = replica.sync_steps > 0 and other.sync_steps == 0
         if may_write_in_its_place:  # possibly to the path of the final model, in the background
-            return waited < REPORT_LAG or (self._state.is_writing(other) and waited < self._outage_timeout)
-        if other.id >= replica.id or (replica.sync_steps and not other.sync_steps):
+            is_worth_waiting = self._state.is_writing(other)
+        elif other.id >= replica.id or lacks_state:
             return False
-        is_silent = other.unreachable or self._training.progress.of(other.id).member in request["silent"]
-        is_ready = other.sync_steps == replica.sync_steps and not is_silent
-        return waited < REPORT_LAG or (is_ready and waited < self._outage_timeout)
+        else:
+            is_silent = other.unreachable or self._training.progress.of(other.id).member in request["silent"]
+            is_worth_waiting = other.sync_steps == replica.sync_steps and not is_silent
+        if waited < REPORT_LAG:
+            return True
+        return is_worth_waiting and waited < self._outage_timeout
 
     def _check(self, writer: _Writer, silent: list[str]) -> None:
         """Fails a writer that is frozen, cut off or stuck. `silent` has the torchft IDs that send no heartbeats."""
         seconds = self._clock() - writer.since
         has_joined = self._state.replicas[writer.replica].committed is not None  # or it has sent no heartbeat yet
         is_silent = has_joined and self._training.progress.of(writer.replica).member in silent
-        if writer.replica in self._state.running and (is_silent or seconds > self._write_timeout):
+        is_hung = is_silent or seconds > self._write_timeout
+        if is_hung and writer.replica in self._state.running:
             what = f"hang: the final model was not written within {seconds:.0f} s"
             attempt = writer.attempt
             self._supervisor.record(Kind.RANK_FAILED, writer.replica, attempt=attempt, rank=None, what=what, hung=True)

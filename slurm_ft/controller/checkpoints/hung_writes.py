@@ -93,62 +93,89 @@ class StalledWrites:
         return {write.replica for write in state.writes.active(state.running) if write in self._stalled}
 
     def on_wait(self, number: int, attempt: int, seconds: float, now: float) -> None:
-        """Takes the time for which a rank of replica `number` has waited for the storage without progress."""
+        """Marks the write of replica `number` as stalled if a rank has waited too many `seconds` for the storage."""
         state = self.supervisor.state
-        writes = state.writes.active({number: attempt}) if number in state.running else []
         has_peers = state.uses_torchft and len(state.replicas) > 1
+        if not has_peers or number not in state.running:
+            return
+        stalled = self.replicas()
         # With more, the file server itself has stalled, and further writers would only add to its load.
-        may_add = number not in self.replicas() and len(self.replicas()) < saves.MAX_REPEATS
-        if writes and has_peers and may_add and seconds > self._patience(now - writes[0].t):
+        if number in stalled or len(stalled) >= saves.MAX_REPEATS:
+            return
+        writes = state.writes.active({number: attempt})
+        if writes and seconds > self._patience(now - writes[0].t):
             self._stalled.append(writes[0])
             self.supervisor.note(f"replica {number}: its write has made no progress for {seconds:.0f} s")
 
     def _patience(self, age: float) -> float:
-        """A write may be silent for as long as a whole one usually takes, or as it had advanced before.
+        """Returns for how long a write that began `age` seconds ago may make no progress.
 
-        A stop allows for three writes, so that leaves time for the second writer.
+        That is at least as long as a whole write usually takes, and as long as this one had advanced before.
         """
         policy = self.policy
-        least = policy.save_within / 3 if self.supervisor.state.stop else policy.hang_after or policy.save_timeout
-        return max(least, SaveTime(policy, self.index, syncs_early=False).write_seconds, age / 2)
+        if self.supervisor.state.stop:
+            least = policy.save_within / 3  # a stop allows for three writes, so this leaves time for the second writer
+        elif policy.hang_after:
+            least = policy.hang_after
+        else:
+            least = policy.save_timeout
+        usual = SaveTime(policy, self.index, syncs_early=False).write_seconds
+        return max(least, usual, age / 2)
 
     def check(self, now: float) -> None:
         state = self.supervisor.state
         has_final_model = bool(state.writes.final_writer) and not state.writes.final_error
         if has_final_model and (state.left or state.training_is_finished):
             self._fail(state.replicas, "a peer has written the final model")
-        elif state.stop and state.save and (self.replicas() or BY_REPLICA in state.save.id):
+        elif state.stop and state.save and self._is_affected(state.save):
             self._check_stop(state.save, now)
         elif self.policy.hang_after and self.replicas():  # the peers' own timeouts would end the last healthy holders
             self._free_quorum()
 
+    def _is_affected(self, save: saves.PendingSave) -> bool:
+        """Returns whether a write has stalled, or the request has already been passed to another writer."""
+        return bool(self.replicas()) or BY_REPLICA in save.id
+
     def _peers(self) -> list[Replica]:
+        """Returns the replicas that have the state and whose writes have not stalled."""
         stalled = self.replicas()
         return [peer for peer in self.supervisor.state.replicas if peer.is_donor and peer.id not in stalled]
 
     def _check_stop(self, save: saves.PendingSave, now: float) -> None:
-        state = self.supervisor.state
+        """Ends the request of a stop once any writer has finished. Until then, sees to it that a peer writes."""
         newest = self.index.newest(SHARED)
-        named = named_writer(save.id)
-        peers = self._peers()
-        is_pending = any(peer.id == named and save.awaits(peer.id) for peer in peers)
         if newest and newest.id and save.id.startswith(newest.id):
             outcome = saves.SaveResult(True, "written although a replica's write had stalled", newest.step, newest.path)
             self.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome.data)
-        elif not self.replicas() or not peers or any(map(state.is_writing, peers)):
             return
-        elif not is_pending and save.repeats <= saves.MAX_REPEATS:
-            recent = max(peer.sync_steps for peer in peers) - 1  # the report of a commit may be on its way
-            best = min(
-                peers, key=lambda peer: (peer.id in state.writes.failed, peer.id == named, peer.sync_steps < recent)
-            )
-            request = save_request(state, save.why, round(save.due - now, 1))
-            request |= {"id": f"{save.id}{BY_REPLICA}{best.id}", "repeats": save.repeats + 1}
-            self.supervisor.record(Kind.SAVE_REQUESTED, **request)
+        peers = self._peers()
+        if not self.replicas() or not peers:
+            return
+        if any(self.supervisor.state.is_writing(peer) for peer in peers):
+            return
+        named = named_writer(save.id)
+        is_pending = any(peer.id == named and save.awaits(peer.id) for peer in peers)
+        if not is_pending and save.repeats <= saves.MAX_REPEATS:
+            self._ask_another_writer(save, peers, now)
         elif now - save.began > QUORUM_WAIT:
             self._free_quorum()
 
+    def _ask_another_writer(self, save: saves.PendingSave, peers: list[Replica], now: float) -> None:
+        """Repeats the request, and names the most promising of `peers` as its writer."""
+        state = self.supervisor.state
+        named = named_writer(save.id)
+        recent = max(peer.sync_steps for peer in peers) - 1  # the report of a commit may be on its way
+
+        def drawbacks(peer: Replica) -> tuple[bool, bool, bool]:
+            return peer.id in state.writes.failed, peer.id == named, peer.sync_steps < recent
+
+        best = min(peers, key=drawbacks)
+        request = save_request(state, save.why, round(save.due - now, 1))
+        request |= {"id": f"{save.id}{BY_REPLICA}{best.id}", "repeats": save.repeats + 1}
+        self.supervisor.record(Kind.SAVE_REQUESTED, **request)
+
     def _free_quorum(self) -> None:
+        """Fails the replicas that are blocked in a stalled write, if all their peers wait for a quorum."""
         state = self.supervisor.state
         peers = self._peers()
         if peers and all(map(self.waits_for_quorum, peers)):

@@ -1,5 +1,6 @@
-"""Combines the nodes' reports of a just-in-time (JIT) checkpoint into one start and one end event, and keeps the
-survivors of a failed agent alive until they have written it.
+"""Combines the nodes' reports of a just-in-time (JIT) checkpoint into one start and one end event.
+
+The survivors of a failed agent are kept alive until they have written that checkpoint.
 
 If a node is unreachable, the other nodes write at once. Training continues if the node returns within
 `--reconnect-timeout`, unless a spare has replaced it or NCCL has reported an error.
@@ -28,7 +29,10 @@ JOIN_TIMEOUT = 10.0
 
 
 class JitTracker:
-    """A checkpoint is complete as soon as one node says so, and has failed once no node can complete it."""
+    """Tracks each replica's JIT checkpoint.
+
+    A checkpoint is complete as soon as one node says so, and has failed once no node can complete it.
+    """
 
     def __init__(
         self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, uses_keepers: Callable[[], bool]
@@ -57,7 +61,8 @@ class JitTracker:
         if result is None:
             return
         if result["error"] or result["step"] is None:
-            self._errors[replica.id] = self._errors.get(replica.id) or result["error"]
+            if not self._errors.get(replica.id):  # the first error is the one to report
+                self._errors[replica.id] = result["error"]
             self.check(replica.id)
         elif not replica.jit.complete or result["step"] > (replica.jit.step or 0):
             written = JitState(complete=True, step=result["step"], bytes=result["bytes"], seconds=result["seconds"])
@@ -70,15 +75,21 @@ class JitTracker:
         replica = self._replica(number)
         if not replica.jit.writing or not self._peers.missing.isdisjoint(replica.hosts):
             return
+        if not self._may_still_complete(replica):
+            error = self._errors.pop(number, "the nodes that were writing it are lost")
+            self._end(replica, complete=False, error=error)
+
+    def _may_still_complete(self, replica: Replica) -> bool:
+        """Returns whether a node is writing the checkpoint, or may soon begin to or report its result."""
         states = self._peers.jit_states(replica) if replica.jit.attempt == replica.attempt else set()
-        recent = time.monotonic() - self._reported_at.setdefault(number, time.monotonic()) < JOIN_TIMEOUT
+        reported_at = self._reported_at.setdefault(replica.id, time.monotonic())
+        if "writing" in states:
+            return True
+        if time.monotonic() - reported_at >= JOIN_TIMEOUT:
+            return False
         # A new controller has yet to receive the results that the agents resend.
-        unreported = number not in self._errors and self._peers.has_step(number, replica.step)
-        may_still_complete = "writing" in states or (recent and (states or unreported))
-        if not may_still_complete:
-            self._end(
-                replica, complete=False, error=self._errors.pop(number, "the nodes that were writing it are lost")
-            )
+        is_unreported = replica.id not in self._errors and self._peers.has_step(replica.id, replica.step)
+        return bool(states) or is_unreported
 
     def check_all(self) -> None:
         for replica in self._supervisor.state.replicas:

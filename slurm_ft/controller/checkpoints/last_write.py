@@ -35,6 +35,8 @@ HURRIED_TIMEOUT = 60.0
 
 
 class LastWrite:
+    """Holds back the end of the run until the keepers' states are in storage, or have to be given up."""
+
     def __init__(
         self,
         paths: RunPaths,
@@ -76,16 +78,22 @@ class LastWrite:
         self._started_at = time.monotonic()
         self._stop_at_start = self._supervisor.state.stop
         storing = asyncio.ensure_future(self._store())
-        why = ""
         try:
-            while not (storing.done() or (why := self._why_give_up(time.monotonic()))):
-                await asyncio.wait([storing], timeout=POLL_INTERVAL)
+            why_given_up = await self._wait(storing)
             self._background.check()
-            self._record_results(why)
+            self._record_results(why_given_up or "")
         finally:
             storing.cancel()
             self._is_done = True
             self._wake()
+
+    async def _wait(self, storing: asyncio.Future[None]) -> str | None:
+        """Waits until `storing` is done. If the wait has to end earlier, returns why."""
+        while not storing.done():
+            if why := self._why_give_up(time.monotonic()):
+                return why
+            await asyncio.wait([storing], timeout=POLL_INTERVAL)
+        return None
 
     @property
     def _writes(self) -> list[Write]:
@@ -97,21 +105,26 @@ class LastWrite:
         await self._find_written_by_ranks()
         while self._background.is_needed:
             found = await self._background.start_writes()
-            self._found = found or self._found
+            if found is not None:
+                self._found = found
             if self._writes and self._failing_since is None:
                 self._supervisor.note(f"writing {describe(self._writes[0].manifest)}")
             while any(write.is_running for write in self._writes):
                 await asyncio.sleep(POLL_INTERVAL)
             failed = [write for write in self._writes if write.place is None]
-            # The write of an older snapshot may have had to end first.
-            if found is not None and not failed and [write.manifest for write in self._writes] == found.unstored:
-                return
+            if found is not None and not failed:
+                written = [write.manifest for write in self._writes]
+                if written == found.unstored:  # otherwise the write of an older snapshot has had to end first
+                    return
             if found is None or any(write.is_last_chance for write in failed):
                 self._note_failure(failed)
                 await asyncio.sleep(RETRY_INTERVAL)
 
     async def _retract_missing(self) -> None:
-        """A rank that writes to storage reports only its own part, and ranks delete checkpoints without a report."""
+        """Records as lost the checkpoints that the log names, but that storage lacks.
+
+        A rank that writes to storage reports only its own part, and ranks delete checkpoints without a report.
+        """
         if not self._claims():
             return
         writes = list(self._background.writes.values())
@@ -121,7 +134,10 @@ class LastWrite:
                 self._record_loss(event, missing=True, error="storage does not have all of it")
 
     def _list_stored(self, writes: list[Write]) -> list[Manifest]:
-        """This node may not see the pieces that keepers have just written, but it sees its own manifest. Blocks."""
+        """Returns the checkpoints in storage, including those of `writes`. Blocks.
+
+        This node may not see the pieces that keepers have just written, but it sees its own manifest.
+        """
         written = [each for each in writes if each.place and os.path.exists(each.place / each.manifest.name / MANIFEST)]
         return [*self._background.list_stored(), *(write.manifest for write in written)]
 
@@ -131,7 +147,7 @@ class LastWrite:
         return [event for event in current if event.t >= self._supervisor.state.started]
 
     async def _find_written_by_ranks(self) -> None:
-        """Ranks that have no memory for snapshots write the one for a stop to storage themselves."""
+        """Finds the snapshots for a stop that ranks have written to storage themselves, for lack of memory."""
         background = self._background
         if not background.paused_at_stop:
             return
@@ -143,7 +159,10 @@ class LastWrite:
                 background.saved_at_stop[manifest.replica] = manifest.step
 
     def _note_failure(self, failed: list[Write]) -> None:
-        self._error = next((write.error for write in failed), "") or "the file system is unavailable"
+        """Remembers the error. After the first failure, tells the user that the run holds the state."""
+        self._error = "the file system is unavailable"
+        if failed and failed[0].error:
+            self._error = failed[0].error
         if self._failing_since is not None:
             return
         self._failing_since = time.monotonic()
@@ -156,29 +175,46 @@ class LastWrite:
             self._supervisor.record(Kind.NOTE, **notes.state_held(text))
 
     def _may_hold(self) -> bool:
-        """`slurm-ft stop` asks for the state to be saved, so it never gives the state up."""
-        state = self._supervisor.state
-        is_by_signal = state.stop_code > 128 and state.stop_reason is not Reason.USER_STOP
-        is_cancelled = is_by_signal and (state.stop_code == 128 + signal.SIGTERM or state.stop != self._stop_at_start)
-        return bool(self._policy.outage_timeout) and not (self._stopper.hurried or is_cancelled)
+        """Returns whether the run may stay alive for a state that cannot be written yet."""
+        if not self._policy.outage_timeout or self._stopper.hurried:
+            return False
+        return not self._is_cancelled_by_signal()
 
-    def _why_give_up(self, now: float) -> str:
-        if self._stopper.hurried or self._stopper.effects.cancelled:
-            self._hurried_since = self._hurried_since or now
-            if now - self._hurried_since > (CANCELLED_TIMEOUT if self._stopper.effects.cancelled else HURRIED_TIMEOUT):
+    def _is_cancelled_by_signal(self) -> bool:
+        """Returns whether SIGTERM has stopped the run, or another signal has arrived during the last write."""
+        state = self._supervisor.state
+        # `slurm-ft stop` asks for the state to be saved, so it never gives the state up.
+        if state.stop_code <= 128 or state.stop_reason is Reason.USER_STOP:
+            return False
+        return state.stop_code == 128 + signal.SIGTERM or state.stop != self._stop_at_start
+
+    def _why_give_up(self, now: float) -> str | None:
+        """Returns why the run must end without its state in storage, or None if it can wait on."""
+        is_cancelled = self._stopper.effects.cancelled
+        if is_cancelled or self._stopper.hurried:
+            if not self._hurried_since:
+                self._hurried_since = now
+            timeout = CANCELLED_TIMEOUT if is_cancelled else HURRIED_TIMEOUT
+            if now - self._hurried_since > timeout:
                 return "the run was cancelled"
         if self._deadline.endangers_requeue():
             return "the job would have missed its requeue"
         running = [write for write in self._writes if write.is_running]
         if self._failing_since is not None and not running:
             has_held_enough = now - self._failing_since > self._policy.outage_timeout
-            return self._error if has_held_enough or not self._may_hold() else ""
+            if has_held_enough or not self._may_hold():
+                return self._error
+            return None
         idle = now - max((write.active_at for write in running), default=self._started_at)
-        is_stalled = idle > write_patience(self._policy)
-        return f"the write made no progress for {idle:.0f} s" if is_stalled else ""
+        if idle > write_patience(self._policy):
+            return f"the write made no progress for {idle:.0f} s"
+        return None
 
     def _record_results(self, why: str) -> None:
-        """The ranks have reported a replicated state when they handed it over, but no snapshot."""
+        """Records which states are lost, and which snapshots are stored. `why` says why the wait ended early.
+
+        A replicated state needs no event for its success: the ranks have reported it when they handed it over.
+        """
         stored = [*self._written_by_ranks, *(self._found.stored if self._found else ())]
         for manifest in {manifest.name: manifest for manifest in stored}.values():
             if manifest.is_sharded:

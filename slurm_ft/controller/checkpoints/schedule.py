@@ -65,7 +65,8 @@ class Schedule:
 
     def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
         """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
-        interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or SaveInterval()
+        every = self._spec.policy.save_every or defaults.get("every", "")
+        interval = parse_interval(every) or SaveInterval()
         training_is_over = state.uses_torchft and state.first_done is not None
         if not any(interval) or state.stop or training_is_over:
             return
@@ -75,11 +76,15 @@ class Schedule:
             self._without_saver(state, interval, now)
             return
         writing = {owner_of(event) for event in state.writes.active(running)}
-        shared = state.is_one_training or len(state.replicas) == 1
-        owners = {SHARED: list(running)} if shared else {replica: [replica] for replica in running}
-        for owner, replicas in owners.items():
-            if owner not in writing and self._is_due(owner, state, interval, now):
-                self._request(owner, [state.replicas[number] for number in replicas], now, self._writer_suffix(state))
+        if state.is_one_training or len(state.replicas) == 1:
+            owners = {SHARED: list(running)}
+        else:
+            owners = {number: [number] for number in running}
+        for owner, numbers in owners.items():
+            if owner in writing or not self._is_due(owner, state, interval, now):
+                continue
+            replicas = [state.replicas[number] for number in numbers]
+            self._request(owner, replicas, now, self._named_writer(state))
 
     def _find_hung_writers(self, state: RunState) -> None:
         for number, attempt in self._open_writes.items():
@@ -87,23 +92,28 @@ class Schedule:
             if failure is not None and failure.hung and failure.attempt == attempt:
                 self._hung_writers.add(number)
 
-    def _writer_suffix(self, state: RunState) -> str:
-        """Returns the end of a request's ID. A restarted rank has forgotten that its node's storage hangs."""
+    def _named_writer(self, state: RunState) -> int | None:
+        """Returns the replica that is to write, or None to leave the choice to the ranks.
+
+        The controller chooses after a write has hung, because a restarted rank has forgotten that its storage hangs.
+        """
         if not state.uses_torchft or not self._hung_writers:
-            return ""
+            return None
         able = [each.id for each in state.replicas if each.is_donor and each.id not in self._hung_writers]
-        writer = min(able, key=state.writes.failed.__contains__, default=None)
-        return "" if writer is None else f"{BY_REPLICA}{writer}"
+        return min(able, key=lambda number: number in state.writes.failed, default=None)
 
     def _is_due(self, owner: int, state: RunState, interval: SaveInterval, now: float) -> bool:
         newest = self._index.newest(owner)
+        saved_at = max(state.started, newest.t if newest else 0.0)
         seconds = interval.seconds or math.inf  # ranks keep an interval in steps themselves
-        overdue = now - max(state.started, newest.t if newest else 0.0) >= seconds
-        backoff = min(RETRY_INTERVAL * 2.0 ** min(self._failures.get(owner, 0), 10), seconds)
+        is_needed = now - saved_at >= seconds or owner in self._unfinished
+        doublings = min(self._failures.get(owner, 0), 10)
+        backoff = min(RETRY_INTERVAL * 2.0**doublings, seconds)
         may_retry = now - self._tried.get(owner, -math.inf) >= backoff
-        return (overdue or owner in self._unfinished) and may_retry
+        return is_needed and may_retry
 
     def _without_saver(self, state: RunState, interval: SaveInterval, now: float) -> None:
+        """Signals a program that takes no requests. If it has no save signal either, warns once."""
         if interval.seconds and self._spec.replica.periodic_signal:
             if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
                 self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
@@ -122,10 +132,13 @@ class Schedule:
             )
 
     def _request(
-        self, owner: int, replicas: Sequence[Replica], now: float, suffix: str = "", signal: bool = False
+        self, owner: int, replicas: Sequence[Replica], now: float, writer: int | None = None, signal: bool = False
     ) -> None:
         self._tried[owner] = now
         signal = signal or self._spec.replica.preset.is_set  # then only rank 0 accepts requests
-        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6) + suffix, "signal": signal}
+        id = secrets.token_hex(6)
+        if writer is not None:
+            id += f"{BY_REPLICA}{writer}"
+        message: PeriodicSave = {"type": "periodic_save", "id": id, "signal": signal}
         for replica in replicas:
             self._send(replica, message)

@@ -35,15 +35,20 @@ class StallTimer:
         return True
 
     def limit(self, hang_after: float, paused: bool) -> float:
-        """Returns the seconds without progress that count as a stall. Earlier pauses, such as for checkpoints, raise
-        the limit."""
+        """Returns the seconds without progress that count as a stall.
+
+        Earlier pauses, such as for checkpoints, raise the limit.
+        """
         usual = math.inf if paused else 2 * self._longest
         return max(hang_timeout(self.step_times, (), hang_after), min(usual, GRACE_FACTOR * hang_after))
 
 
 class Alerts:
-    """`note(replica, **data)` records an event, for the whole run if `replica` is None. Stalls are reported even where
-    a `hang_after` of 0 disables restarts."""
+    """Watches the progress and the loss of the run, and of each independent replica.
+
+    `note(replica, **data)` records an event. There and in the timers, the replica None stands for the whole run. Stalls
+    are reported even where a `hang_after` of 0 disables restarts.
+    """
 
     def __init__(self, hang_after: float, note: Callable[..., object]) -> None:
         self._hang_after = hang_after or HANG_AFTER
@@ -84,12 +89,13 @@ class Alerts:
 
     def _skip_finished(self, state: RunState, training: RunProgress, now: float) -> None:
         """Restarts the timers of scripts that continue after their training."""
-        finished: set[int | None] = {r.id for r in state.replicas if AFTER_TRAINING in r.phases.values()}
+        replicas = state.replicas
+        finished: set[int | None] = {replica.id for replica in replicas if AFTER_TRAINING in replica.phases.values()}
         if not state.roles:  # the ranks of a Monarch job always look idle
-            finished.update(r.id for r in state.replicas if training.is_outside_training(r))
+            finished.update(replica.id for replica in replicas if training.is_outside_training(replica))
         elif any(map(_has_reached_end, training.replicas.values())):
             finished.add(None)
-        if finished and all(r.id in finished or r.state in FINAL for r in state.replicas):
+        if finished and all(replica.id in finished or replica.state in FINAL for replica in replicas):
             finished.add(None)
         for replica in finished & self._timers.keys():
             self._timers[replica].step_times.moved_at = now
@@ -110,16 +116,31 @@ class Alerts:
             self._note(replica, **notes.stalled(f"{subject} is stalled: no progress for {seconds:.0f} s", seconds))
 
     def _check_loss(self, state: RunState, training: RunProgress, now: float) -> None:
-        bad = next((n for n, progress in training.replicas.items() if not math.isfinite(progress.loss or 0.0)), None)
-        if bad is None or self._bad_loss is None:  # on the first check, an earlier controller has reported it
+        bad = _first_with_bad_loss(training)
+        is_first_check = self._bad_loss is None  # an earlier controller has then reported a bad loss
+        if bad is None or is_first_check:
             self._bad_loss = bad is not None
         elif not self._bad_loss and now - self._loss_noted >= LOSS_INTERVAL:
             self._bad_loss = True
             self._loss_noted = now
-            progress = training.of(bad)
-            subject = f"the loss of replica {bad}" if len(training.replicas) > 1 and not state.roles else "the loss"
-            step = progress.loss_step or progress.step
-            self._note(None if state.roles else bad, **notes.bad_loss(f"{subject} is {progress.loss} at step {step}"))
+            self._note_bad_loss(state, training, bad)
+
+    def _note_bad_loss(self, state: RunState, training: RunProgress, number: int) -> None:
+        progress = training.of(number)
+        step = progress.loss_step or progress.step
+        replica = None if state.roles else number  # a Monarch job reports one loss for the whole run
+        subject = "the loss"
+        if replica is not None and len(training.replicas) > 1:
+            subject = f"the loss of replica {replica}"
+        self._note(replica, **notes.bad_loss(f"{subject} is {progress.loss} at step {step}"))
+
+
+def _first_with_bad_loss(training: RunProgress) -> int | None:
+    """Returns the first replica whose loss is infinite or NaN, if any."""
+    for number, progress in training.replicas.items():
+        if progress.loss and not math.isfinite(progress.loss):
+            return number
+    return None
 
 
 def _has_reached_end(progress: ReplicaProgress) -> bool:
@@ -127,6 +148,7 @@ def _has_reached_end(progress: ReplicaProgress) -> bool:
 
 
 def _count(progress: ReplicaProgress) -> int:
+    """Returns a number that changes with any kind of progress."""
     return (progress.step or 0) + len(progress.committed) + progress.optimizer_moves
 
 

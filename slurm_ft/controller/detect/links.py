@@ -127,7 +127,7 @@ class LinkMonitor:
         return self._supervisor.state
 
     def advise(self, replica: int, report: SyncFailed, now: float) -> SyncAdvice:
-        """Takes a replica's report, which it repeats while it waits, and returns what it is to do next."""
+        """Handles a replica's report, which it repeats while it waits, and returns what it is to do next."""
         quorum_id = report["quorum_id"]
         advice = SyncAdvice(type="sync_advice", quorum_id=quorum_id, proceed=False)
         if self._stays(replica, report["attempt"]):
@@ -153,8 +153,9 @@ class LinkMonitor:
             return {}
         self._unaware = None
         self._supervisor.flush_all_commits()
-        running = (self._state.replicas[number] for number, _ in unaware.attempts.items() & self._state.running.items())
-        blocked = {replica.id for replica in running if not has_committed(replica, unaware.step)}
+        state = self._state
+        still_running = unaware.attempts.items() & state.running.items()
+        blocked = {number for number, _ in still_running if not has_committed(state.replicas[number], unaware.step)}
         # A replica keeps its ID when it restarts, and may be healing in a later quorum by now.
         return {
             number: Abort(type="abort", member=name, quorum_id=unaware.quorum_id)
@@ -179,6 +180,7 @@ class LinkMonitor:
             self._advance(self._inquiry, now)
 
     def _stays(self, replica: int, attempt: int) -> bool:
+        """Returns whether this attempt still runs, and is not about to be stopped."""
         return self._state.running.get(replica) == attempt and replica not in self._state.cut_off
 
     def _are_present(self, attempts: Attempts) -> bool:
@@ -229,9 +231,7 @@ class LinkMonitor:
             return
         self._unaware = _Unaware(report["quorum_id"], report["step"], dict(attempts), now + ABORT_AFTER)
         series = self._count(attempts, report["step"], now)
-        is_expected = self._outage or link_blame.on_trial(members, self._state)
-        has_no_time_for_retry = self._state.stop and vote_errors.TIMEOUT.search(report["error"])
-        is_early = series.failures < link_blame.FAILURES_TO_TEST and not (is_expected or has_no_time_for_retry)
+        is_early = self._may_be_transient(series, members, report["error"])
         was_slow = report["seconds"] >= self._connect_timeout
         tests_save_time = was_slow and len(self._state.running) > 2 and not self._state.stop
         if is_early and not tests_save_time:
@@ -246,6 +246,15 @@ class LinkMonitor:
             connect_timeout=self._connect_timeout if len(members) > 2 else self._test_timeout,
             is_early=is_early,
         )
+
+    def _may_be_transient(self, series: _Series, members: tuple[int, ...], error: str) -> bool:
+        """Returns whether a failure is so new and unexpected that a plain retry is worth its time."""
+        if series.failures >= link_blame.FAILURES_TO_TEST:
+            return False
+        if self._outage or link_blame.on_trial(members, self._state):
+            return False
+        has_no_time_for_retry = self._state.stop and vote_errors.TIMEOUT.search(error)
+        return not has_no_time_for_retry
 
     def _count(self, attempts: Attempts, step: int, now: float) -> _Series:
         """Adds a failed sync step to the series of these members."""
@@ -262,7 +271,8 @@ class LinkMonitor:
     def _release(self, quorum_id: int, release: _Release) -> None:
         self._releases[quorum_id] = release
         if len(self._releases) > MAX_REMEMBERED_QUORUMS:
-            del self._releases[next(iter(self._releases))]
+            oldest = next(iter(self._releases))
+            del self._releases[oldest]
         if self._inquiry and self._inquiry.quorum_id == quorum_id:
             self._inquiry = None
 
@@ -272,13 +282,15 @@ class LinkMonitor:
         return now + REPORT_TIMEOUTS * self._test_timeout
 
     def _advance(self, inquiry: _Inquiry, now: float) -> None:
+        """Releases the members, starts the next round of tests, or concludes, as far as their reports allow."""
         evidence = inquiry.evidence
         absent = [self._state.replicas[number] for number in evidence.members if number not in evidence.steps]
         has_succeeded_elsewhere = any(has_committed(replica, evidence.step) for replica in absent)
         is_round_complete = not absent and len(inquiry.passed) == 2 * len(inquiry.pairs)
         needs_tests = inquiry.is_early or evidence.failures >= link_blame.FAILURES_TO_TEST or self._outage is not None
+        is_ready_to_test = is_round_complete and needs_tests
         # The test of a single pair cannot tell which of the two is at fault.
-        is_lone_pair = len(evidence.members) == 2 and is_round_complete and needs_tests and not inquiry.round
+        is_lone_pair = is_ready_to_test and len(evidence.members) == 2 and not inquiry.round
         if has_succeeded_elsewhere:
             self._release(inquiry.quorum_id, _Release())
         elif not self._are_present(inquiry.attempts):
@@ -289,7 +301,7 @@ class LinkMonitor:
             self._release(inquiry.quorum_id, _Release(now + REGROUP_PAUSE, link_failed=True))
         elif is_lone_pair and inquiry.is_early:  # a third may still be waiting in an earlier quorum
             self._release(inquiry.quorum_id, _Release(link_failed=True))
-        elif is_round_complete and needs_tests:
+        elif is_ready_to_test:
             self._start_round(inquiry, now)
         elif is_round_complete or now > inquiry.deadline:
             self._conclude(inquiry, now)
@@ -299,6 +311,7 @@ class LinkMonitor:
         return any(self._hangs.all_ranks_wait(each) for each in self._state.replicas if each.id not in evidence.members)
 
     def _start_round(self, inquiry: _Inquiry, now: float) -> None:
+        """Gives the search the pairs that have passed, and starts its next tests. Concludes if it has a result."""
         working = [pair for pair in inquiry.pairs if all(inquiry.passed[number] for number in pair)]
         try:
             if inquiry.search is None:
@@ -323,8 +336,10 @@ class LinkMonitor:
 
     def _test_for(self, replica: int) -> LinkTest | None:
         inquiry = self._inquiry
-        pair = next((pair for pair in inquiry.pairs if replica in pair), None) if inquiry else None
-        if inquiry is None or pair is None:
+        if inquiry is None:
+            return None
+        pair = next((pair for pair in inquiry.pairs if replica in pair), None)
+        if pair is None:
             return None
         return LinkTest(
             round=inquiry.round,
@@ -337,6 +352,7 @@ class LinkMonitor:
     # Acting
 
     def _conclude(self, inquiry: _Inquiry, now: float) -> None:
+        """Removes the replicas at fault. If there are none, or the run needs them, the failure is an outage."""
         evidence = inquiry.evidence
         state = self._state
         culprits = link_blame.culprits(evidence, state)
@@ -350,7 +366,10 @@ class LinkMonitor:
                 self._remove(number, host, evidence, now - inquiry.since)
             return
 
-        outage = self._outage = self._outage or _Outage(now if state.has_ever_synced else inquiry.since, evidence)
+        if self._outage is None:
+            since = now if state.has_ever_synced else inquiry.since
+            self._outage = _Outage(since, evidence)
+        outage = self._outage
         outage.evidence = evidence
         pause = RETRY_PAUSE if evidence.is_conclusive else 0.0
         self._release(inquiry.quorum_id, _Release(now + pause, link_failed=evidence.tests_have_failed))

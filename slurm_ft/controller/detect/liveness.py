@@ -41,9 +41,11 @@ class LivenessMonitor:
         return self._peers.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
 
     def check(self, now: float) -> None:
+        """Gives up the agents that have been silent for too long, and probes the nodes of other silent ones."""
         policy = self._spec.policy
-        # If this node is the partitioned one, the agents need time to elect a new head.
-        timeout = policy.agent_timeout + (0.0 if self.is_connected() else 2 * policy.head_timeout)
+        agent_timeout = policy.agent_timeout
+        if not self.is_connected():  # if this node is the partitioned one, the agents need time to elect a new head
+            agent_timeout += 2 * policy.head_timeout
         if self._can_probe and not self._peers.half_are_responsive(now, PROBE_AFTER, self.head_host):
             self._isolated_at = now
         # When this node's network returns, the agents reconnect one by one.
@@ -53,31 +55,45 @@ class LivenessMonitor:
             replica = self._supervisor.state.replicas[peer.replica]
             address = replica.addresses.get(peer.index, "")
             unreachable = self.prober.is_unreachable(address) or peer.host in replica.unreachable
-            if silence > (UNREACHABLE_TIMEOUT if unreachable and not isolated else timeout) and not reconnecting:
+            timeout = UNREACHABLE_TIMEOUT if unreachable and not isolated else agent_timeout
+            if silence > timeout and not reconnecting:
                 self._peers.drop(name)
                 self._record_loss(replica, peer, silence, unreachable or self._may_be_cut_off(replica, address))
             elif self._can_probe:
                 self.prober.probe(address)
 
     def _may_be_cut_off(self, replica: Replica, address: str) -> bool:
-        """In doubt, the ranks with the newest state are kept. A new controller has not probed any node yet."""
+        """Returns whether a silent agent gets the benefit of the doubt, because its ranks have the newest state.
+
+        The probes may be inconclusive: a new controller has not probed any node yet.
+        """
         state = self._supervisor.state
         is_in_doubt = self._can_probe and self.prober.has_missed_probe(address)
         is_ending = bool(state.stop) or state.training_is_finished
+        if not is_in_doubt or is_ending:
+            return False
         missing = self._peers.missing
         silent = [peer.id for peer in state.replicas if not missing.isdisjoint(peer.hosts)]
-        return is_in_doubt and not is_ending and holders.is_needed_as_donor(replica, state, leaving=silent)
+        return holders.is_needed_as_donor(replica, state, leaving=silent)
 
     def lost_agents(self, replica_id: int) -> list[bool]:
         """Returns for each lost agent of the replica whether its node is unreachable."""
         replica = self._supervisor.state.replicas[replica_id]
-        hosts = ((replica.hosts[i], self.prober.is_unreachable(address)) for i, address in replica.addresses.items())
-        return [unreachable for host, unreachable in hosts if unreachable or host in replica.suspects]
+        lost = []
+        for index, address in replica.addresses.items():
+            unreachable = self.prober.is_unreachable(address)
+            if unreachable or replica.hosts[index] in replica.suspects:
+                lost.append(unreachable)
+        return lost
 
     def _record_loss(self, replica: Replica, peer: Peer, silence: float, unreachable: bool) -> None:
-        """Ranks on an unreachable node may be healthy, but an agent that is silent on a reachable node has failed."""
-        kind: AgentFailureKind
-        kind = Kind.AGENT_UNREACHABLE if unreachable and replica.state in RANKS_RUN else Kind.AGENT_LOST
+        """Records a silent agent as unreachable or as lost.
+
+        Ranks on an unreachable node may be healthy, but an agent that is silent on a reachable node has failed.
+        """
+        kind: AgentFailureKind = Kind.AGENT_LOST
+        if unreachable and replica.state in RANKS_RUN:
+            kind = Kind.AGENT_UNREACHABLE
         problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
         problem = with_node_names(problem, self._supervisor.state.nodes)
         agent: AgentData = {"step": peer.step, "index": peer.index, "host": peer.host}

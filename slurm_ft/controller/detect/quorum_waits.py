@@ -25,6 +25,7 @@ Once too few replicas remain after the end of a training, one that still asks fo
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 from slurm_ft.controller.detect.activity import SKEW, Activity
 from slurm_ft.controller.detect.alerts import StallTimer
@@ -36,7 +37,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import FACTOR, HangDetector, is_finishing
 from slurm_ft.core.ranges import to_ranges
 from slurm_ft.core.spec import Lighthouse, Policy
-from slurm_ft.core.state import Replica
+from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import Confirm, Heartbeat, SyncFailed
 
 MIN_WAIT = 60.0
@@ -49,8 +50,29 @@ ORDINARY_PHASES = frozenset({phases.TRAIN, "imported", "joined", *phases.RESUMED
 """Any other phase announces a pause."""
 
 
+@dataclass(frozen=True)
+class _Wait:
+    """The replicas that are `asking` for a quorum. `leader` is the one with the newest state."""
+
+    asking: list[int]
+    leader: Replica
+    may_go_on: bool  # they can train without the others
+    must_save: bool  # they have to write the checkpoint of a stop
+
+
+def _is_training(replica: Replica) -> bool:
+    return replica.is_donor and not replica.has_left
+
+
+def _is_in_ordinary_phase(replica: Replica) -> bool:
+    return ORDINARY_PHASES.issuperset(replica.phases.values())
+
+
 class QuorumWaits:
-    """Arguments named `now` are from time.monotonic()."""
+    """Decides when the replicas that wait for a quorum go on without a late one.
+
+    Arguments named `now` are from time.monotonic().
+    """
 
     def __init__(self, policy: Policy, supervisor: Supervisor, training: TrainingTracker, hangs: HangDetector) -> None:
         self._supervisor = supervisor
@@ -66,7 +88,7 @@ class QuorumWaits:
         self._evaluations = Evaluations(policy, supervisor, self.activities)
 
     def on_heartbeat(self, replica: Replica, index: int, heartbeat: Heartbeat, now: float) -> None:
-        """Takes a heartbeat of the replica's current attempt."""
+        """Updates a replica's activity from a heartbeat of its current attempt."""
         state = self._supervisor.state
         progress = self._training.progress.of(replica.id)
         count = progress.position + progress.optimizer_moves
@@ -76,14 +98,16 @@ class QuorumWaits:
         all_ask = sum(each.get("asks", 0) for each in activity.heartbeats.values()) >= replica.ranks
         activity.asked_at = min(activity.asked_at, now) if all_ask else math.inf
 
-        is_announced = state.is_writing(replica) or not ORDINARY_PHASES.issuperset(replica.phases.values())
+        is_announced = state.is_writing(replica) or not _is_in_ordinary_phase(replica)
         waits_itself = self._hangs.all_ranks_wait(replica)
-        if replica.is_donor and not replica.has_left:
+        if _is_training(replica):
             self._hangs.pauses.observe(replica.id, count, waits_itself, now)
         if is_announced or waits_itself or not replica.is_donor:
             activity.excused_at = now
         note = self._training.progress.awaited.get(replica.id)
-        if note and replica.is_donor and (waits_itself or progress.position > notes.position_of(note)):
+        if not note or not replica.is_donor:
+            return
+        if waits_itself or progress.position > notes.position_of(note):
             self._on_woken(replica)
 
     def _on_woken(self, replica: Replica) -> None:
@@ -111,7 +135,7 @@ class QuorumWaits:
             self._hangs.pauses.collective_timed_out(waited, now)
 
     def on_quorum(self, request: Confirm, now: float) -> None:
-        """Takes a quorum that lacks a replica. The join timeout may have ended the wait first."""
+        """Leaves out the awaited replicas that a quorum lacks. The join timeout may have ended the wait first."""
         for number in self._training.progress.awaited.keys() & self.activities.keys():
             replica = self._supervisor.state.replicas[number]
             is_absent = self._training.progress.of(number).member not in request["members"]
@@ -119,44 +143,73 @@ class QuorumWaits:
                 self._leave_out(replica, now - self.activities[number].stalled_since)
 
     def check(self, now: float) -> None:
+        """Reports or leaves out the replicas that keep others waiting for a quorum."""
         self._evaluations.check(self._training.progress, now)
         if all(now - activity.asked_at < SKEW for activity in self.activities.values()):
             return
         self._supervisor.flush_all_commits()
         state = self._supervisor.state
-        progress = self._training.progress
-        asking = sorted(n for n in state.running.keys() & self.activities.keys() if self.activities[n].asked_at <= now)
-        donors = (state.replicas[number] for number in asking if state.replicas[number].is_donor)
-        peer = max(donors, key=lambda donor: donor.sync_steps, default=None)
-        if peer is None or now - self.activities[peer.id].asked_at < SKEW:
+        wait = self._current_wait(state, now)
+        if wait is None:
             return
         if state.training_is_finished:
-            self._end_hopeless_waits(asking, now)
-        are_enough = state.quorum_lowered or len(asking) >= state.required_replicas(self._min_replicas)
-        may_go_on = are_enough and not progress.of(peer.id).is_at_last_step
-        # If most replicas still evaluate, they are about to come back together.
-        must_save = bool(state.stop) and are_enough and 2 * len(asking) >= len(state.running)
-        late = {number: each.stalled_since for number, each in self.activities.items() if number not in asking}
+            self._end_hopeless_waits(wait.asking, now)
+        late = {number: each.stalled_since for number, each in self.activities.items() if number not in wait.asking}
         shared = self._hangs.pauses.shared(late, state)
         for number, since in late.items():
             replica = state.replicas[number]
-            if not self._is_expected(replica, peer.sync_steps):
+            if not self._is_expected(replica, wait.leader.sync_steps):
                 continue
-            lag = now - since - shared[number]
-            limit = max(MIN_WAIT, FACTOR * self.activities[number].step_seconds)
-            keeps_join_timeout = self._has_own_timeout or progress.of(number).has_woken
-            delays_stop = now - self.activities[peer.id].asked_at >= self._stop_wait and not self._has_own_timeout
-            if must_save and (replica.is_evaluating or (delays_stop and not state.is_writing(replica))):
+            if wait.must_save and self._delays_stop(replica, wait, state, now):
                 self._leave_out(replica, now - self.activities[number].timer.step_times.moved_at)
-            elif lag >= limit and may_go_on and not keeps_join_timeout:
-                self._leave_out(replica, now - since)
-            elif lag >= NOTICE * limit and number not in progress.awaited:
-                subject = f"replicas {to_ranges(asking)} wait" if len(asking) > 1 else f"replica {peer.id} waits"
-                note = notes.awaited(f"{subject} for replica {number}", now - since, progress.of(number).position)
-                self._supervisor.record(Kind.NOTE, number, **note)
+            else:
+                self._check_late(replica, wait, now - since, shared[number])
+
+    def _current_wait(self, state: RunState, now: float) -> _Wait | None:
+        """Returns who waits for a quorum, or None if no replica with the state has waited for long."""
+        watched = state.running.keys() & self.activities.keys()
+        asking = sorted(number for number in watched if self.activities[number].asked_at <= now)
+        donors = [state.replicas[number] for number in asking if state.replicas[number].is_donor]
+        leader = max(donors, key=lambda donor: donor.sync_steps, default=None)
+        if leader is None or now - self.activities[leader.id].asked_at < SKEW:
+            return None
+        are_enough = state.quorum_lowered or len(asking) >= state.required_replicas(self._min_replicas)
+        if not are_enough:
+            return _Wait(asking, leader, may_go_on=False, must_save=False)
+        may_go_on = not self._training.progress.of(leader.id).is_at_last_step
+        # If most replicas still evaluate, they are about to come back together.
+        must_save = bool(state.stop) and 2 * len(asking) >= len(state.running)
+        return _Wait(asking, leader, may_go_on, must_save)
+
+    def _delays_stop(self, replica: Replica, wait: _Wait, state: RunState, now: float) -> bool:
+        """Returns whether a late replica holds up the checkpoint of a stop for longer than it may."""
+        if replica.is_evaluating:
+            return True
+        if self._has_own_timeout or state.is_writing(replica):
+            return False
+        return now - self.activities[wait.leader.id].asked_at >= self._stop_wait
+
+    def _check_late(self, replica: Replica, wait: _Wait, seconds: float, shared_seconds: float) -> None:
+        """Reports or leaves out a replica that has stalled for `seconds`, of which its peers have shared a part."""
+        progress = self._training.progress.of(replica.id)
+        lag = seconds - shared_seconds
+        limit = max(MIN_WAIT, FACTOR * self.activities[replica.id].step_seconds)
+        keeps_join_timeout = self._has_own_timeout or progress.has_woken
+        if lag >= limit and wait.may_go_on and not keeps_join_timeout:
+            self._leave_out(replica, seconds)
+        elif lag >= NOTICE * limit and replica.id not in self._training.progress.awaited:
+            if len(wait.asking) > 1:
+                subject = f"replicas {to_ranges(wait.asking)} wait"
+            else:
+                subject = f"replica {wait.leader.id} waits"
+            note = notes.awaited(f"{subject} for replica {replica.id}", seconds, progress.position)
+            self._supervisor.record(Kind.NOTE, replica.id, **note)
 
     def _end_hopeless_waits(self, asking: list[int], now: float) -> None:
-        """core/run_end.py spares a replica with the final weights. But with uneven data, it may want another step."""
+        """Fails the replicas that ask for a quorum, although too few remain after the end of the training.
+
+        core/run_end.py spares a replica with the final weights. But with uneven data, it may want another step.
+        """
         state = self._supervisor.state
         members = sum(not state.replicas[number].has_left for number in state.running)
         if members >= state.required_replicas(self._min_replicas):
@@ -165,7 +218,7 @@ class QuorumWaits:
         self._too_few_since = min(self._too_few_since, now)
         for number in asking:
             replica = state.replicas[number]
-            trains = replica.is_donor and not replica.has_left and ORDINARY_PHASES.issuperset(replica.phases.values())
+            trains = _is_training(replica) and _is_in_ordinary_phase(replica)
             waited = now - max(self.activities[number].asked_at, self._too_few_since)
             if trains and waited >= self._finish_grace:
                 minimum = state.describe_minimum(self._min_replicas)
@@ -174,8 +227,9 @@ class QuorumWaits:
 
     def _is_expected(self, replica: Replica, step: int) -> bool:
         """Returns whether the replica is due in the quorum of sync step `step`. One that is ahead has a newer state."""
-        trains = replica.is_donor and not replica.has_left and not is_finishing(replica, self._supervisor.state)
-        return trains and replica.sync_steps <= step and not self._training.progress.is_left_out(replica)
+        if not _is_training(replica) or is_finishing(replica, self._supervisor.state):
+            return False
+        return replica.sync_steps <= step and not self._training.progress.is_left_out(replica)
 
     def _leave_out(self, replica: Replica, seconds: float) -> None:
         position = self._training.progress.of(replica.id).position

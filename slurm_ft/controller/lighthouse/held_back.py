@@ -61,7 +61,10 @@ class _Hold:
 
 
 def proposal_of(sender: int, request: Confirm, progress: RunProgress) -> Proposal:
-    """A member that has gone on to a later quorum counts as absent, or its commits there would pass for a rollback."""
+    """Translates a request for confirmation from torchft's IDs to replica numbers.
+
+    A member that has gone on to a later quorum counts as absent, or its commits there would pass for a rollback.
+    """
     names = set(request["members"])
     named = (number for number, name in progress.members.items() if name in names)
     quorum = frozenset(number for number in named if (progress.of(number).quorum_id or 0) <= request["quorum_id"])
@@ -69,7 +72,10 @@ def proposal_of(sender: int, request: Confirm, progress: RunProgress) -> Proposa
 
 
 class HeldBack:
-    """`save(why, timeout)` requests a checkpoint. `clock` is that of the event log."""
+    """Decides whether a quorum that lacks a replica may commit.
+
+    `save(why, timeout)` requests a checkpoint. `clock` is that of the event log.
+    """
 
     def __init__(
         self,
@@ -112,10 +118,10 @@ class HeldBack:
         peers = [number for number in members if number in running or number in finished]
         newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
         if not newer:
-            refusal = self._restart_for_checkpoint(proposal)
-            if not refusal:
-                self._note_repetition(sender, holders.repeated_steps(proposal, peers, state))
-            return Ruling(refusal)
+            if self._must_load_checkpoint(proposal):
+                return Ruling(self._restart_members(proposal))
+            self._note_repetition(sender, holders.repeated_steps(proposal, peers, state))
+            return Ruling()
         self._hangs.held_back(time.monotonic())
         self._note_held(proposal, newer[0])
         return Ruling(holders.describe(newer[0]), wait=not any(map(self._hangs.all_ranks_wait, newer)))
@@ -139,7 +145,8 @@ class HeldBack:
         is_final = state.writes.final_ids and not has_trained_on
         if holder.has_finished or is_final or is_being_saved:
             return True
-        if waited >= min(SAVE_AFTER, self._policy.outage_timeout / 2) and not hold.was_asked_to_save and not state.stop:
+        is_time_to_save = waited >= min(SAVE_AFTER, self._policy.outage_timeout / 2)
+        if is_time_to_save and not hold.was_asked_to_save and not state.stop:
             hold.was_asked_to_save = True
             self._save(f"the other replicas cannot heal from replica {holder.id}", self._policy.outage_timeout - waited)
         if waited >= self._policy.outage_timeout or self._blocks_last_save(hold, proposal):
@@ -159,27 +166,33 @@ class HeldBack:
         return self._clock() >= half_time and state.saved_steps.get(SHARED) == hold.saved_step
 
     def _note_held(self, proposal: Proposal, holder: Replica) -> None:
+        """Records that the quorum's members wait for `holder`, unless the log already says so."""
         hold = self._hold_of(holder)
         members = sorted({proposal.sender, *proposal.quorum})
         held = {number: (self._state.replicas[number].attempt, hold) for number in members}
-        if any(self._held.get(number) != entry for number, entry in held.items()):
-            self._held |= held
-            may_lack_last_step = holder.committed == proposal.step and not proposal.hands_over
-            may_write = 0 in members and (not proposal.is_minority or may_lack_last_step) and not holder.has_finished
-            newest = {"step": holder.held_steps - 1, "may_write": may_write}
-            self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
+        if all(self._held.get(number) == entry for number, entry in held.items()):
+            return
+        self._held |= held
+        may_lack_last_step = holder.committed == proposal.step and not proposal.hands_over
+        may_finish_alone = not proposal.is_minority or may_lack_last_step
+        may_write = 0 in members and may_finish_alone and not holder.has_finished
+        step = holder.held_steps - 1
+        self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, step=step, may_write=may_write)
 
     def _note_repetition(self, sender: int, sync_steps: int) -> None:
         if sync_steps > self._state.replicas[sender].repeated_steps:
             text = notes.WARNING_PREFIX + holders.describe_repetition(sender, "trains", sync_steps)
             self._supervisor.record(Kind.NOTE, sender, **notes.repeats(text, sync_steps))
 
-    def _restart_for_checkpoint(self, proposal: Proposal) -> str:
-        """Restarts the members if a newer state has reached the disk since they started. Returns why, or ''."""
+    def _must_load_checkpoint(self, proposal: Proposal) -> bool:
+        """Returns whether a newer state has reached the disk since the members started."""
         state = self._state
         may_write_result = state.training_is_finished and not state.writes.final_writer  # it would not be restarted
-        if may_write_result or not holders.has_missed_checkpoint(proposal, state):
-            return ""
+        return not may_write_result and holders.has_missed_checkpoint(proposal, state)
+
+    def _restart_members(self, proposal: Proposal) -> str:
+        """Fails the members, so that they restart from the newer checkpoint. Returns the reason."""
+        state = self._state
         what = f"it must load the newer checkpoint of training step {state.saved_steps[SHARED]}"
         for number, attempt in state.running.items():
             if number == proposal.sender or number in proposal.quorum:

@@ -63,7 +63,7 @@ def test_separate_replicas_are_compared_with_their_own_checkpoints(tmp_path):
     write_json(paths.saved, {"saves": [{"step": step, "parts": {r: [step, ""]}} for r, step in (("0", 5), ("1", 9))]})
     resume = Resume(paths, RunSpec("r", ReplicaSpec(("train",)), replicas=3), History())
     assert resume.notes[-1].endswith("start from step 0: 2")
-    assert resume.check_start(0, 6) == ""
+    assert resume.check_start(0, 6) is None
     assert "has not loaded the checkpoint of step 9" in resume.check_start(1, 6)
 
 

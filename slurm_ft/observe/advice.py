@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from slurm_ft.core.known_errors import lacks_memory
 from slurm_ft.core.root_cause import OUT_OF_MEMORY, REFUSED
@@ -31,24 +31,55 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
         return []
     incidents = ledger.incidents.all
     if ledger.state.roles:
-        return list(filter(None, (_same_host(incidents, status), _slot_given_up(ledger))))
-    started_over = [text for key, text in ledger.training.warnings.items() if key.startswith(STARTED_OVER)][:1]
+        return _present([_same_host(incidents, status), _slot_given_up(ledger)])
+    started_over = _started_over(ledger)
     given_up = _given_up(ledger)
-    mpi_hint = story.mpi_hint(ledger) if given_up else ""
-    suggestions = [*started_over, mpi_hint, _same_host(incidents, status), given_up, _how_to_resume(ledger, status)]
-    suggestions.append(_slow_imports(incidents))
-    # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
-    explained = given_up or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
-    if any(not incident.injected for incident in incidents) and not explained and not started_over:
-        hosts = max((len(row.hosts) for row in status.replicas), default=1)
-        paused = sum(transfer.paused for transfer in ledger.transfers.all) * (len(status.replicas) - 1)
-        errors = [each for each in incidents if each.cause.startswith("exit ") and not each.injected]
-        if len(errors) >= 3:
-            suggestions.append(f"the program has failed {len(errors)} times: see `slurm-ft logs {errors[-1].replica}`")
-        undone = sum(steps * len(vote.replicas) for vote, steps in ledger.counter.undone.items())
-        # Without a rollback, a failure discards about one sync interval of one replica.
-        suggestions.append(_low_goodput(goodput, hosts, paused, is_mostly_rollback=undone > len(incidents)))
-    return [suggestion for suggestion in suggestions if suggestion][:MAX_ADVICE]
+    suggestions = [
+        started_over,
+        story.mpi_hint(ledger) if given_up else None,
+        _same_host(incidents, status),
+        given_up,
+        _how_to_resume(ledger, status),
+        _slow_imports(incidents),
+    ]
+    if started_over is None and given_up is None and _has_unexplained_failures(incidents):
+        suggestions.append(_frequent_errors(incidents))
+        suggestions.append(_cost_of_failures(ledger, goodput, status))
+    return _present(suggestions)[:MAX_ADVICE]
+
+
+def _present(suggestions: Iterable[str | None]) -> list[str]:
+    return [suggestion for suggestion in suggestions if suggestion]
+
+
+def _has_unexplained_failures(incidents: Sequence[Incident]) -> bool:
+    """Returns False if all faults were injected, or if failed votes or a refusal have named their own remedy."""
+    if any(incident.replica == VOTES or incident.cause == REFUSED for incident in incidents):
+        return False
+    return any(not incident.injected for incident in incidents)
+
+
+def _started_over(ledger: Ledger) -> str | None:
+    """Returns the first warning that a training has started over."""
+    for key, text in ledger.training.warnings.items():
+        if key.startswith(STARTED_OVER):
+            return text
+    return None
+
+
+def _frequent_errors(incidents: Sequence[Incident]) -> str | None:
+    errors = [each for each in incidents if each.cause.startswith("exit ") and not each.injected]
+    if len(errors) < 3:
+        return None
+    return f"the program has failed {len(errors)} times: see `slurm-ft logs {errors[-1].replica}`"
+
+
+def _cost_of_failures(ledger: Ledger, goodput: Goodput, status: RunStatus) -> str | None:
+    hosts = max((len(row.hosts) for row in status.replicas), default=1)
+    paused = sum(transfer.paused for transfer in ledger.transfers.all) * (len(status.replicas) - 1)
+    undone = sum(steps * len(vote.replicas) for vote, steps in ledger.counter.undone.items())
+    # Without a rollback, a failure discards about one sync interval of one replica.
+    return _low_goodput(goodput, hosts, paused, is_mostly_rollback=undone > len(ledger.incidents.all))
 
 
 def same_run_dir(ledger: Ledger) -> str:
@@ -56,34 +87,39 @@ def same_run_dir(ledger: Ledger) -> str:
     return "" if ledger.run_info.get("submitit") else " with the same --run-dir"
 
 
-def _how_to_resume(ledger: Ledger, status: RunStatus) -> str:
+def _how_to_resume(ledger: Ledger, status: RunStatus) -> str | None:
     if status.queued:
-        return ""
+        return None
     if ledger.run_info.get("submitit"):
-        return SUBMITIT_REQUEUE if status.ended == EXIT_TRY_AGAIN else ""
+        return SUBMITIT_REQUEUE if status.ended == EXIT_TRY_AGAIN else None
     limit = ledger.run_info.get("max_requeues", -1)
     if status.ended == EXIT_TRY_AGAIN and 0 <= limit <= ledger.sessions[-1].requeues:
         return f"the job has reached --max-requeues={limit}: to resume the run, submit it again with the same --run-dir"
     if status.ended == EXIT_TRY_AGAIN:
         return "the run can be resumed: unless it is in the queue again, submit it again with the same --run-dir"
-    return "to resume the run, submit it again with the same --run-dir" if status.ended in STOP_CODES else ""
+    if status.ended in STOP_CODES:
+        return "to resume the run, submit it again with the same --run-dir"
+    return None
 
 
-def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str:
+def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str | None:
     backend = backend_of(status.cluster)
     if backend.is_one_machine or len({host for row in status.replicas for host in row.hosts}) < 2:
-        return ""  # no other node to compare with
+        return None  # no other node to compare with
     hosts = Counter(incident.host for incident in incidents if _may_be_due_to_node(incident))
     if len(incidents) < 3 or not hosts:
-        return ""
+        return None
     host, count = hosts.most_common(1)[0]
     if count < 3 or count * 2 <= len(incidents):
-        return ""
+        return None
     return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {backend.exclude_hint(host)}"
 
 
 def _may_be_due_to_node(incident: Incident) -> bool:
-    """An exception is more likely the program's, also if only one rank raises it, unless it is of a known kind."""
+    """Returns whether an incident counts against its node.
+
+    An exception is more likely the program's, also if only one rank raises it, unless it is of a known kind.
+    """
     is_oom_kill = incident.cause == OUT_OF_MEMORY or STEP_OUT_OF_MEMORY.search(incident.what)
     if is_oom_kill or lacks_memory({"traceback": incident.traceback}):
         return False
@@ -92,14 +128,32 @@ def _may_be_due_to_node(incident: Incident) -> bool:
     return bool(incident.host) and not incident.injected and not is_exception
 
 
-def _given_up(ledger: Ledger) -> str:
+def _last_fatal(ledger: Ledger) -> Incident | None:
+    """Returns the last incident that has ended a replica for good."""
+    for incident in reversed(ledger.incidents.all):
+        if incident.outcome == "given up" or incident.lacked_nodes:
+            return incident
+    if ledger.state.ended == EXIT_PERMANENT:  # a crash loop stops all replicas
+        return story.last([incident for incident in ledger.incidents.of_job if incident.outcome == "stopped"])
+    return None
+
+
+def _has_failed_alike(last: Incident, incidents: Sequence[Incident]) -> bool:
+    """Returns whether the replica of the incident `last` has failed in the same way each time."""
+    if last.outcome == "stopped":
+        return True
+    own = [incident for incident in incidents if incident.replica == last.replica]
+    if len({incident.cause for incident in own}) != 1:
+        return False
+    is_program_error = last.cause.startswith("exit ")  # even if it made progress between the failures
+    return is_program_error or not any(incident.outcome == "healed" for incident in own)
+
+
+def _given_up(ledger: Ledger) -> str | None:
     """Returns the remedy for the cause that has ended a replica, in the last job in which one was given up."""
-    incidents = ledger.incidents.all
-    lost = next((each for each in reversed(incidents) if each.outcome == "given up" or each.lacked_nodes), None)
-    if lost is None and ledger.state.ended == EXIT_PERMANENT:  # a crash loop stops all replicas
-        lost = story.last([incident for incident in ledger.incidents.of_job if incident.outcome == "stopped"])
+    lost = _last_fatal(ledger)
     if lost is None or lost.cause == REFUSED:  # a refusal has its own hint
-        return ""
+        return None
     has_several = len(ledger.state.replicas) > 1
     subject = f"replica {lost.replica}" if has_several else "the run"
     if lost.lacked_nodes:
@@ -107,28 +161,28 @@ def _given_up(ledger: Ledger) -> str:
         return f"{subject} lacked a node: with {spares}, it would have continued in the same job"
     if lost.cause == OUT_OF_MEMORY:
         return f"{subject} ran out of memory: request more with --mem, or make the program use less"
-    same = [incident for incident in incidents if incident.replica == lost.replica]
-    program_error = lost.cause.startswith("exit ")  # even if it made progress between the failures
-    has_one_cause = len({incident.cause for incident in same}) == 1
-    if lost.outcome == "stopped" or (has_one_cause and (program_error or not any(i.outcome == "healed" for i in same))):
-        target = f" {lost.replica}" if has_several or lost.rank else ""
-        target += f"/{lost.rank}" if lost.rank else ""
+    if _has_failed_alike(lost, ledger.incidents.all):
+        target = ""
+        if lost.rank:
+            target = f" {lost.replica}/{lost.rank}"
+        elif has_several:
+            target = f" {lost.replica}"
         remedy = f"After a fix, submit again{same_run_dir(ledger)}"
         return f"{subject} failed in the same way each time: see `slurm-ft logs{target}`. {remedy}"
     return f"{subject} was given up: raise --restarts-in-place or --restarts-by-step to retry more"
 
 
-def _slot_given_up(ledger: Ledger) -> str:
+def _slot_given_up(ledger: Ledger) -> str | None:
     """Like `_given_up`, for a Monarch job, which the options of `slurm-ft run` do not apply to."""
     for incident in reversed(ledger.incidents.of_job):
         if incident.lacked_nodes:
             return f"replica {incident.label} lacked a node: raise `spares` of SlurmFTJob"
         if incident.outcome == "given up":
             return f"replica {incident.label} was given up: see `slurm-ft logs {incident.replica}`"
-    return ""
+    return None
 
 
-def _slow_imports(incidents: Sequence[Incident]) -> str:
+def _slow_imports(incidents: Sequence[Incident]) -> str | None:
     """Returns a suggestion if Python imports took at least half of any recovery."""
     shares = []
     for incident in incidents:
@@ -138,24 +192,26 @@ def _slow_imports(incidents: Sequence[Incident]) -> str:
         if end and imported is not None and launched is not None:
             shares.append((imported - launched) / end)
     if not shares or max(shares) < 0.5:
-        return ""
+        return None
     return (
         f"imports took up to {100 * max(shares):.0f} % of a recovery: copy the environment to node-local disks "
         "with --stage"
     )
 
 
-def _low_goodput(goodput: Goodput, hosts: int, paused: float, is_mostly_rollback: bool) -> str:
-    """Returns a suggestion about the largest cost of failures. `hosts` is the number of nodes per replica, and
-    `paused` the replica-seconds spent waiting for state transfers."""
+def _low_goodput(goodput: Goodput, hosts: int, paused: float, is_mostly_rollback: bool) -> str | None:
+    """Returns a suggestion about the largest cost of failures.
+
+    `hosts` is the number of nodes per replica, and `paused` the replica-seconds spent waiting for state transfers.
+    """
     if goodput.away + goodput.lost <= goodput.possible * (1 - TARGET_GOODPUT / 100):
-        return ""
+        return None
     largest = max(goodput.away, goodput.stalled, goodput.lost - goodput.stalled)
     share = f"{100.0 * largest / goodput.possible:.0f} % of the time"
     if largest == goodput.away:
         smaller = "with a lower --nodes-per-replica, each failure idles fewer nodes"
         can_split = hosts > 1 and goodput.basis == "commits"  # without torchft, more replicas train separate models
-        return f"replicas were down {share}: {smaller}" if can_split else ""
+        return f"replicas were down {share}: {smaller}" if can_split else None
     if largest == goodput.stalled and paused > largest / 2:
         return (
             f"healthy replicas waited {share}, mostly for state transfers: select a faster network with "
@@ -164,9 +220,8 @@ def _low_goodput(goodput: Goodput, hosts: int, paused: float, is_mostly_rollback
     if largest == goodput.stalled:
         return f"healthy replicas waited {share}: see `slurm-ft explain --policy` for the timeouts"
     if goodput.basis == "time":  # a program that reports no steps may have saved all of its work unseen
-        return ""
-    commits = "commit more often (with DiLoCo, a smaller sync_steps)"
-    return (
-        f"{share} was spent on work that was lost: "
-        f"{commits if goodput.basis == 'commits' and not is_mostly_rollback else 'save checkpoints more often'}"
-    )
+        return None
+    remedy = "save checkpoints more often"
+    if goodput.basis == "commits" and not is_mostly_rollback:
+        remedy = "commit more often (with DiLoCo, a smaller sync_steps)"
+    return f"{share} was spent on work that was lost: {remedy}"

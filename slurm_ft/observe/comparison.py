@@ -15,14 +15,24 @@ def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[
     """Returns a table with one column per run. See `RunStatus.state` for `alive`."""
     causes = Counter(incident.cause_description for report in reports for incident in report.incidents)
     columns = [_measures(report, is_alive, list(causes)) for report, is_alive in zip(reports, alive, strict=True)]
-    rows = [(name, *(measures[name] or text.NOTHING for measures in columns)) for name in columns[0]]
+    rows = []
+    for name in columns[0]:
+        cells = [measures[name] or text.NOTHING for measures in columns]
+        if any(cell != text.NOTHING for cell in cells):
+            rows.append((name, *cells))
     names = [_name(report) for report in reports]
-    return text.table(("", *names), [row for row in rows if set(row[1:]) != {text.NOTHING}], names)
+    return text.table(("", *names), rows, names)
 
 
 def _name(report: Report) -> str:
     status = report.status
-    return text.clean(" ".join(filter(None, (status.name or "run", status.job_id))))
+    name = status.name or "run"
+    return text.clean(f"{name} {status.job_id}" if status.job_id else name)
+
+
+def _count(number: int) -> str:
+    """Formats a count for which 0 means that it was not measured."""
+    return str(number) if number else ""
 
 
 def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> dict[str, str]:
@@ -50,10 +60,10 @@ def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> 
         **{f"  {SHARES[name]}": "" if share is None else f"{100 * share:.1f} %" for name, share in shares.items()},
         "committed training steps": committed.get("training", ""),
         "committed sync steps": committed.get("torchft", ""),
-        "replica batches": str(report.training.work.batches or ""),
-        "planned replica batches": str(report.training.work.planned_batches or ""),
-        "tokens": str(report.tokens or ""),
-        "planned tokens": str(report.training.work.planned_tokens or ""),
+        "replica batches": _count(report.training.work.batches),
+        "planned replica batches": _count(report.training.work.planned_batches),
+        "tokens": _count(report.tokens),
+        "planned tokens": _count(report.training.work.planned_tokens),
         "tokens per second": f"{report.tokens / elapsed:.0f}" if report.tokens and elapsed else "",
         "loss": f"{mean(losses):.4f}" if losses else "",
     }

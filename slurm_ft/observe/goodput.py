@@ -40,6 +40,13 @@ MIN_SAMPLES = 5
 """The minimum number of steps for a median step time."""
 
 
+class _Window(NamedTuple):
+    """The measured part of a session, as Unix times."""
+
+    start: float
+    end: float
+
+
 class Segment(NamedTuple):
     """An interval of one replica's training. Synchronized replicas have mostly equal segments, which are counted.
 
@@ -107,14 +114,15 @@ class Goodput:
 def measure(ledger: Ledger) -> Goodput:
     """Computes the goodput of a run so far."""
     basis = _basis(ledger)
-    if ledger.state.roles or (ledger.state.is_mesh and basis == "time"):  # nothing tells whether its calls were useful
+    is_silent_mesh = ledger.state.is_mesh and basis == "time"
+    if ledger.state.roles or is_silent_mesh:  # nothing tells whether its calls were useful
         return Goodput(basis, 0.0, 0.0, 0.0, 0.0, 0.0, None, None)
     possible = 0.0
     finished = 0.0
     segments = Counter[Segment]()
     reached: dict[int, int] = {}  # each replica's highest training step
     for session, window in _windows(ledger):
-        possible += session.replicas * (window[1] - window[0])
+        possible += session.replicas * (window.end - window.start)
         finished += _finished(session, window)
         live = session.ended is None and session is ledger.sessions[-1]
         if basis == "commits":
@@ -139,11 +147,11 @@ def measure(ledger: Ledger) -> Goodput:
     )
 
 
-def _finished(session: SessionLedger, window: tuple[float, float]) -> float:
+def _finished(session: SessionLedger, window: _Window) -> float:
     """Returns the replica-seconds between the successful exits of replicas and the end of the window."""
     newest = {attempt.replica: attempt for attempt in sorted(session.attempts.values(), key=lambda a: a.number)}
     ends = (attempt.end for attempt in newest.values() if attempt.succeeded and attempt.end is not None)
-    return sum(max(0.0, window[1] - max(end, window[0])) for end in ends)
+    return sum(max(0.0, window.end - max(end, window.start)) for end in ends)
 
 
 def _basis(ledger: Ledger) -> str:
@@ -156,16 +164,22 @@ def _basis(ledger: Ledger) -> str:
 # --- measured windows ----------------------------------------------------------------------------------------
 
 
-def _windows(ledger: Ledger) -> Iterator[tuple[SessionLedger, tuple[float, float]]]:
+def _windows(ledger: Ledger) -> Iterator[tuple[SessionLedger, _Window]]:
     """Yields each session from the first that trained, with the start and end of its measured window."""
     started = False
     basis = _basis(ledger)
     for session in ledger.sessions:
-        firsts = [_first(attempt, basis) for attempt in session.attempts.values()]
-        start = session.started if started else min((t for t in firsts if t is not None), default=None)
-        if start is not None:
+        if started:
+            start = session.started
+        else:
+            firsts = (_first(attempt, basis) for attempt in session.attempts.values())
+            known = [t for t in firsts if t is not None]
+            if not known:
+                continue
+            start = min(known)
             started = True
-            yield session, (start, max(start, _window_end(session, session is ledger.sessions[-1], basis)))
+        end = _window_end(session, session is ledger.sessions[-1], basis)
+        yield session, _Window(start, max(start, end))
 
 
 def _window_end(session: SessionLedger, newest: bool, basis: str) -> float:
@@ -181,17 +195,19 @@ def _startup_and_shutdown(ledger: Ledger) -> tuple[float | None, float | None]:
     windows = list(_windows(ledger))
     if not windows or ledger.began is None:
         return None, None
-    startup = max(0.0, windows[0][1][0] - ledger.began)
-    session, (_, end) = windows[-1]
-    shutdown = max(0.0, session.ended - end) if session.ended is not None and session.code == 0 else None
-    return startup, shutdown
+    _, first_window = windows[0]
+    startup = max(0.0, first_window.start - ledger.began)
+    last_session, last_window = windows[-1]
+    if last_session.ended is None or last_session.code != 0:
+        return startup, None
+    return startup, max(0.0, last_session.ended - last_window.end)
 
 
 # --- segments --------------------------------------------------------------------------------------------------
 
 
 def _without_commits(
-    session: SessionLedger, window: tuple[float, float], basis: str, reached: dict[int, int], live: bool
+    session: SessionLedger, window: _Window, basis: str, reached: dict[int, int], live: bool
 ) -> Iterator[Segment]:
     """Yields a session's segments, clipped to the window and to avoid overlaps."""
     cursors: dict[int, float] = {}
@@ -201,7 +217,7 @@ def _without_commits(
         else:
             candidates = _from_time(attempt, session, live and attempt.end is None)
         for segment in candidates:
-            if clipped := _clip(segment, cursors.get(attempt.replica, window[0]), window[1]):
+            if clipped := _clip(segment, cursors.get(attempt.replica, window.start), window.end):
                 yield clipped
                 cursors[attempt.replica] = clipped.end
 
@@ -212,12 +228,12 @@ def _clip(segment: Segment, start: float, end: float) -> Segment | None:
     end = min(segment.end, end)
     if end <= start:
         return None
-    return segment if (start, end) == segment[:2] else segment._replace(start=start, end=end)
+    if start == segment.start and end == segment.end:
+        return segment
+    return segment._replace(start=start, end=end)
 
 
-def _from_commits(
-    session: SessionLedger, window: tuple[float, float], undone: Counter[Vote], live: bool
-) -> Counter[Segment]:
+def _from_commits(session: SessionLedger, window: _Window, undone: Counter[Vote], live: bool) -> Counter[Segment]:
     """Counts a session's segments. Those that replicas share are computed once, which speeds up long runs."""
     shared = Counter[tuple[float, Vote, bool, bool]]()
     segments = Counter[Segment]()
@@ -227,7 +243,7 @@ def _from_commits(
         if since is None:
             continue
         votes = sorted(attempt.final_votes, key=attrgetter("commits.ended"))
-        since = max(since, cursors.get(attempt.replica, window[0]))
+        since = max(since, cursors.get(attempt.replica, window.start))
         starts = list(accumulate((vote.commits.ended for vote in votes), max, initial=since))
         shared.update(
             (at, vote, vote in attempt.left_out, vote is votes[0]) for at, vote in zip(starts, votes, strict=False)
@@ -239,7 +255,7 @@ def _from_commits(
         cursors[attempt.replica] = max(starts[-1], _end(attempt, session))
     for (at, vote, is_left_out, is_first), count in shared.items():
         for segment in _of_vote(at, vote, undone[vote], is_left_out, is_first):
-            if clipped := _clip(segment, at, window[1]):
+            if clipped := _clip(segment, at, window.end):
                 segments[clipped] += count
     return segments
 
@@ -306,7 +322,10 @@ def _median_step_time(segments: Mapping[Segment, int]) -> float | None:
     ends = list(accumulate(weight for _, weight in step_times))
     if not ends or ends[-1] < MIN_SAMPLES:
         return None
-    low, high = (step_times[bisect_right(ends, index)][0] for index in ((ends[-1] - 1) // 2, ends[-1] // 2))
+    # A weighted median: each step time counts as often as its weight says.
+    total_weight = ends[-1]
+    low, _ = step_times[bisect_right(ends, (total_weight - 1) // 2)]
+    high, _ = step_times[bisect_right(ends, total_weight // 2)]
     return (low + high) / 2
 
 
@@ -318,16 +337,20 @@ def _delays(segments: Mapping[Segment, int], ledger: Ledger, basis: str) -> tupl
     periods = sorted(_disturbances(ledger, median)) if basis == "commits" else []
     ends = list(accumulate((end for _, end in periods), max))
     exposure = {segment: _exposure(segment, periods, ends) for segment in segments if segment.units}
-    median = _median_step_time({each: segments[each] for each in exposure if not exposure[each]}) or median
+    undisturbed = {segment: segments[segment] for segment, exposed in exposure.items() if not exposed}
+    median = _median_step_time(undisturbed) or median
     # With a constant global batch, the survivors take longer because they do more.
     usual = WAIT_FACTOR * median if ledger.sessions[-1].exact_data else median
     waiting = stalled = stalled_in_kept = 0.0
     for segment, exposed in exposure.items():
+        count = segments[segment]
         stall = min(exposed, max(0.0, segment.seconds - usual * segment.units))
-        excess = max(segment.waited, segment.seconds - WAIT_FACTOR * median * segment.units) if segment.weight else 0.0
-        stalled += segments[segment] * stall if segment.weight or segment.fresh else 0.0  # not a replica's own hang
-        stalled_in_kept += segments[segment] * segment.fresh * stall
-        waiting += segments[segment] * segment.fresh * max(0.0, excess - stall)
+        if segment.weight or segment.fresh:  # otherwise it is the replica's own hang
+            stalled += count * stall
+        stalled_in_kept += count * segment.fresh * stall
+        if segment.weight:
+            excess = max(segment.waited, segment.seconds - WAIT_FACTOR * median * segment.units)
+            waiting += count * segment.fresh * max(0.0, excess - stall)
     return waiting, stalled, stalled_in_kept
 
 

@@ -36,10 +36,24 @@ from slurm_ft.util.files import read_json
 
 def job_of(paths: RunPaths, status: RunStatus) -> str:
     """Returns the run's Slurm job ID, or "" if it has none or it is unknown."""
-    holder = liveness.holder(paths)
-    job = status.job_id or (holder.job_id if holder else "") or str(_submission(paths).get("job_id", ""))
-    job = job or runs.job_in_name(paths.root) or next(iter(requeue.links(paths)), "")
-    return job if backend_of(status.cluster).uses_slurm and not job.startswith("L") else ""
+    job = _latest_job(paths, status)
+    is_slurm_job = backend_of(status.cluster).uses_slurm and not job.startswith("L")
+    return job if is_slurm_job else ""
+
+
+def _latest_job(paths: RunPaths, status: RunStatus) -> str:
+    """Returns the job ID from the best source that has one. Like `RunStatus.job_id`, it is empty if unknown."""
+    if status.job_id:
+        return status.job_id
+    claim = liveness.holder(paths)
+    if claim and claim.job_id:
+        return claim.job_id
+    if submitted := str(_submission(paths).get("job_id", "")):
+        return submitted
+    if in_name := runs.job_in_name(paths.root):
+        return in_name
+    chain = requeue.links(paths)
+    return chain[0] if chain else ""
 
 
 def _submission(paths: RunPaths) -> dict[str, Any]:
@@ -56,8 +70,10 @@ def submitted_jobs(paths: RunPaths) -> list[str]:
 
 
 def array_id_of(paths: RunPaths, job: str) -> str:
-    """Returns the ID to show or to cancel. Array tasks need the form `100_1`: the plain job ID may mean the whole
-    array."""
+    """Returns the ID to show or to cancel.
+
+    Array tasks need the form `100_1`, because the plain job ID may mean the whole array.
+    """
     with contextlib.suppress(RunFolderError):
         session = read_json(paths.session)
         if session.get("job_id") == job and session.get("task"):
@@ -65,11 +81,13 @@ def array_id_of(paths: RunPaths, job: str) -> str:
     return job
 
 
-def array_warning(run: str | None, paths: RunPaths) -> str:
-    """Returns a warning if the RUN argument is an array's ID, or "". One of the tasks has that as its own job ID."""
-    task = array_id_of(paths, run) if run else ""
+def array_warning(run: str | None, paths: RunPaths) -> str | None:
+    """Returns a warning if the RUN argument is an array's ID. One of the tasks has that as its own job ID."""
+    if not run:
+        return None
+    task = array_id_of(paths, run)
     if not task.startswith(f"{run}_"):
-        return ""
+        return None
     return (
         f"job {run} is an array, and this command covers only the run of its task {task}. "
         f"Name other tasks in that form; `squeue --jobs={run}` lists those that remain"
@@ -91,7 +109,9 @@ def other_jobs(paths: RunPaths, status: RunStatus, job: str, cluster: str = "") 
     """Returns the run's queued jobs besides `job` and its chain, last first, because one may wait for another."""
     jobs = [each for each in possible_jobs(paths, status) if each not in (job, *links_after(paths, job))]
     queue = SlurmClient(cluster=cluster or cluster_of(os.environ)).queue(jobs)
-    listed = [] if isinstance(queue, Unreachable) else [queue[each] for each in reversed(jobs) if each in queue]
+    if isinstance(queue, Unreachable):
+        return ()
+    listed = [queue[each] for each in reversed(jobs) if each in queue]
     return tuple(array_id_of(paths, each.job_id) for each in listed if _is_yet_to_run(each, status))
 
 
@@ -104,13 +124,17 @@ def with_queues(statuses: Sequence[tuple[RunPaths, RunStatus]], now: float, clus
     for (paths, status), jobs in zip(statuses, candidates, strict=True):
         if isinstance(queue, Unreachable):
             results.append(replace(status, queue_error=queue.reason) if jobs else status)
-        else:
-            listed = [queue[job] for job in jobs if job in queue]
-            record = _submission(paths) if jobs and status.started is None else {}
-            is_due_here = bool(record) and record.get("cluster", "") in ("", cluster)
-            never_ran = is_due_here and all(job.state.state.final for job in listed)
-            results.append(replace(status, queued=_next_job(listed, status), never_ran=never_ran))
+            continue
+        listed = [queue[job] for job in jobs if job in queue]
+        is_awaited = bool(jobs) and status.started is None and _was_submitted_to(paths, cluster)
+        never_ran = is_awaited and all(job.state.state.final for job in listed)
+        results.append(replace(status, queued=_next_job(listed, status), never_ran=never_ran))
     return results
+
+
+def _was_submitted_to(paths: RunPaths, cluster: str) -> bool:
+    record = _submission(paths)
+    return bool(record) and record.get("cluster", "") in ("", cluster)
 
 
 def with_queue(paths: RunPaths, status: RunStatus, now: float, cluster: str = "") -> RunStatus:
@@ -144,11 +168,12 @@ def _is_yet_to_run(job: QueuedJob, status: RunStatus) -> bool:
     return job.requeues > requeues and not job.state.state.final
 
 
-def describe_job(paths: RunPaths, status: RunStatus) -> str:
-    """Returns what has become of the job of a run that has neither started nor is queued, or ""."""
+def describe_job(paths: RunPaths, status: RunStatus) -> str | None:
+    """Returns what has become of the job of a run that has neither started nor is queued. Otherwise returns None."""
+    is_explained = status.started is not None or status.queued or status.queue_error
     job = job_of(paths, status)
-    if not job or status.started is not None or status.queued or status.queue_error:
-        return ""
+    if is_explained or not job:
+        return None
     response = SlurmClient(cluster=cluster_of(os.environ), timeout=QUERY_TIMEOUT).job(job)
     if isinstance(response, JobView):
         why = f" ({explain_pending(response.reason, job)})" if response.reason not in ("", "None") else ""
@@ -158,25 +183,31 @@ def describe_job(paths: RunPaths, status: RunStatus) -> str:
     return f"Slurm did not respond to a query for job {job}: {response.reason}"
 
 
-def running_job(paths: RunPaths, status: RunStatus) -> str:
-    """Returns the ID to pass to scancel if Slurm reports that the run's job has not begun to end, or ""."""
+def _query_job(job: str) -> JobView | None:
+    """Returns Slurm's view of a job, or None if `job` is empty or Slurm does not describe it."""
+    if not job:
+        return None
+    response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
+    return response if isinstance(response, JobView) else None
+
+
+def running_job(paths: RunPaths, status: RunStatus) -> str | None:
+    """Returns the ID to pass to scancel if Slurm reports that the run's job has not begun to end."""
     job = job_of(paths, status)
-    response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
-    if not isinstance(response, JobView) or response.state.is_ending:
-        return ""
-    return response.array_id or job
+    view = _query_job(job)
+    if view is None or view.state.is_ending:
+        return None
+    return view.array_id or job
 
 
 def was_cancelled(paths: RunPaths, status: RunStatus) -> bool:
     """Returns whether Slurm reports the run's job as cancelled."""
-    job = job_of(paths, status)
-    response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
-    return isinstance(response, JobView) and response.state.cancelled
+    view = _query_job(job_of(paths, status))
+    return view is not None and view.state.cancelled
 
 
 class JobWatch:
-    """Callable that returns True once a Slurm job has ended. Detects jobs that die before their run records an exit
-    code.
+    """A callable that returns True once a Slurm job has ended, even if its run has recorded no exit code.
 
     Queries Slurm only while the run is not renewing its lease. Most jobs that fail do so immediately, so the poll
     interval restarts at MIN_INTERVAL on each change of the job's state and grows to MAX_INTERVAL. Changes of the
@@ -209,7 +240,8 @@ class JobWatch:
 
     def __call__(self) -> bool:
         if not self._ended and self._clock() >= self._next_query:
-            self._ended = not self._run_is_alive() and self._query()
+            if not self._run_is_alive():
+                self._ended = self._query()
             self._next_query = self._clock() + self._interval
         return self._ended
 
@@ -226,7 +258,8 @@ class JobWatch:
     def _report_requeue(self, view: JobView) -> None:
         """Reports that Slurm requeued the job before its run started, for example after a node failure."""
         claim = holder(self._paths)
-        if view.restarts > self._restarts and (claim is None or claim.job_id != self._job_id):
+        has_started = claim is not None and claim.job_id == self._job_id
+        if view.restarts > self._restarts and not has_started:
             where = f" on {self._nodes}" if self._nodes else ""
             log = "".join(f"; log: {path}" for path in self._slurm.log_files(self._job_id)[-1:])
             self._notify(
@@ -237,6 +270,7 @@ class JobWatch:
         self._nodes = view.nodelist
 
     def _query(self) -> bool:
+        """Asks Slurm for the job's state, and reports any news. Returns whether the job has ended."""
         self._interval = min(1.25 * self._interval, self.MAX_INTERVAL)
         match self._slurm.job(self._job_id):
             case JobView(state=field, reason=reason) as view:

@@ -36,8 +36,11 @@ MALFORMED = (KeyError, ValueError, TypeError, AttributeError, OverflowError)
 
 @dataclass
 class Attempt:
-    """One start of a replica's ranks. `first` and `newest` are the times of its first and latest progress; `end` is
-    when it failed or exited. `samples` holds (time, training step) pairs."""
+    """One start of a replica's ranks.
+
+    `first` and `newest` are the times of its first and latest progress, and `end` is when it failed or exited.
+    `samples` holds (time, training step) pairs.
+    """
 
     replica: int
     number: int
@@ -75,13 +78,21 @@ class Attempt:
 
     def record_vote(self, vote: Vote) -> None:
         commits = vote.commits
-        if commits.first in self.healed_at:
-            has_trained_since = bool(self.votes) and self.votes[-1].commits.first == commits.first and not vote.again
-            only_initializes = commits.first == 0 and (self.number == 1 or commits.lost > 1)
-            if not (has_trained_since or only_initializes):
-                self.left_out.add(vote)
+        if self._was_being_healed(vote):
+            self.left_out.add(vote)
         self.record_progress(commits.began, commits.ended)
         self.votes.append(vote)
+
+    def _was_being_healed(self, vote: Vote) -> bool:
+        """Returns whether a heal has kept it from contributing to the first sync step of a new vote."""
+        commits = vote.commits
+        if commits.first not in self.healed_at:
+            return False
+        has_voted_on_step = bool(self.votes) and self.votes[-1].commits.first == commits.first
+        if has_voted_on_step and not vote.again:  # it has trained since the heal
+            return False
+        only_initializes = commits.first == 0 and (self.number == 1 or commits.lost > 1)
+        return not only_initializes
 
     def up_since(self, uses_torchft: bool) -> float | None:
         """Returns when the attempt's downtime has ended, or None.
@@ -90,9 +101,12 @@ class Attempt:
         """
         vote = next((vote for vote in self.votes if vote.commits.committed), None)
         if vote is None:
-            return None if uses_torchft and self.number > 1 else self.first
+            has_not_rejoined = uses_torchft and self.number > 1
+            return None if has_not_rejoined else self.first
         was_healed = any(0 < step <= vote.commits.first for step in self.healed_at)
-        return vote.commits.began if was_healed or vote in self.left_out else self.first
+        if was_healed or vote in self.left_out:
+            return vote.commits.began
+        return self.first
 
 
 @dataclass
@@ -161,17 +175,23 @@ class Ledger:
     def skipped(self) -> Skipped | None:
         """The batches that are not in the model, or None if nothing was committed."""
         work = self.work
+        if not work.planned_batches:
+            return None
         rejected = sum(self.counter.rejected.values())
-        dropped = sum(
-            vote.commits.lost
-            for session in self.sessions
-            if not (session.retries_data or self.counter.own_count)  # those repeat the batches of a failed step
-            for attempt in session.attempts.values()
-            for vote in attempt.final_votes
-            if not vote.commits.committed and vote not in attempt.left_out
-        )
         absent = max(0, work.planned_batches - work.batches - rejected)
-        return Skipped(work.batches, absent, rejected + dropped) if work.planned_batches else None
+        return Skipped(work.batches, absent, rejected + self._dropped_batches())
+
+    def _dropped_batches(self) -> int:
+        """Returns the number of batches that failed votes have discarded for good."""
+        dropped = 0
+        for session in self.sessions:
+            if session.retries_data or self.counter.own_count:  # those repeat the batches of a failed step
+                continue
+            for attempt in session.attempts.values():
+                for vote in attempt.final_votes:
+                    if not vote.commits.committed and vote not in attempt.left_out:
+                        dropped += vote.commits.lost
+        return dropped
 
     def catch_up(self, log: Follower) -> None:
         """Applies the events that were appended to the log since the last read."""
@@ -225,7 +245,8 @@ class Ledger:
             self.sessions[-1].restarts = sum(len(replica.restarts) for replica in before.replicas)
         if before.roles:
             self.earlier_warnings += self.training.warnings.values()
-        self.began = event.t if self.began is None else self.began
+        if self.began is None:
+            self.began = event.t
         if folder := event.data.get("folder"):
             self.checkpoints.rename(lambda path: relocated(path, self.run_info.get("folder", ""), folder))
         self.run_info = dict(event.data)
@@ -269,7 +290,8 @@ class Ledger:
         self.training.replay(event)
         votes = [Vote(replicas, commits) for replicas, commits in from_record(event)]
         for vote in votes:
-            self._record_vote(session, vote, list(filter(None, map(session.running.get, vote.replicas))))
+            attempts = [session.running[number] for number in vote.replicas if number in session.running]
+            self._record_vote(session, vote, attempts)
         return votes
 
     def _record_vote(self, session: SessionLedger, vote: Vote, attempts: Sequence[Attempt]) -> None:
@@ -278,8 +300,10 @@ class Ledger:
             attempt.record_vote(vote)
         if vote.commits.tokens:
             self.counter.reported |= dict.fromkeys(vote.replicas, vote.commits.tokens)
-        if not (attempts and vote.commits.committed):
-            return
+        if attempts and vote.commits.committed:
+            self._count_work(session, vote, attempts)
+
+    def _count_work(self, session: SessionLedger, vote: Vote, attempts: Sequence[Attempt]) -> None:
         left_out = sum(vote in attempt.left_out for attempt in attempts)
         self.counter.follow(vote, max(attempt.started for attempt in attempts))
         self.counter.add(vote, left_out, session.replicas, bool(session.exact_data))
@@ -293,50 +317,75 @@ class Ledger:
     def _previous(self, attempt: Attempt) -> Attempt | None:
         """Returns the replica's attempt before this one, which may belong to an earlier job."""
         key = attempt.replica, attempt.number - 1
-        return next((session.attempts[key] for session in reversed(self.sessions) if key in session.attempts), None)
+        for session in reversed(self.sessions):
+            if key in session.attempts:
+                return session.attempts[key]
+        return None
 
     def _record_replica(self, session: SessionLedger, before: RunState, event: Event) -> Sequence[Vote]:
-        assert event.replica is not None
+        """Records an event of one replica. Returns the vote that it reports, if any."""
         data = event.data
-        kind = event.kind
         self.training.replay(event)
         attempt = self._find_or_add_attempt(session, event)
-        if kind is Kind.PROGRESSED and attempt:
-            attempt.record_progress(occurred_at(event))
-            previous = self._previous(attempt)
-            if previous is not None:
-                previous.is_continued = True
-                if previous.checkpointed_at is None:
-                    previous.checkpointed_at = get_number(data, "saved")
-        elif kind is Kind.JIT_ENDED and attempt and data.get("complete"):
-            attempt.jit_step = get_int(data, "step")
-        elif kind is Kind.PHASE and attempt and data.get("source") in ("jit", "snapshot"):
-            previous = self._previous(attempt)
-            if previous and (data["source"] == "snapshot" or previous.jit_step == get_int(data, "source_step")):
-                previous.checkpointed_at = previous.end
-        elif kind is Kind.PROGRESS and attempt:
-            attempt.record_progress(occurred_at(event))
-            if self.training.of(event.replica).member and not attempt.votes:  # it stands for all that start together
-                for peer in session.running.values():
-                    peer.first = peer.first or occurred_at(event)
-            if tokens := get_int(data, "tokens"):
-                self.counter.reported[event.replica] = tokens
-                self.counter.most_reported[event.replica] = max(tokens, self.counter.most_reported[event.replica])
-            if (step := get_int(data, "step")) is not None:
-                attempt.samples.append((occurred_at(event), step))
-        elif kind is Kind.PHASE and attempt and data.get("source") == "peer":
-            attempt.healed_at.add(get_int(data, "source_step") or 0)
-        elif kind is Kind.BATCHES and attempt and attempt.votes:
-            self.counter.correct(event, attempt.votes[-1].commits.last, session.replicas)
-        elif kind is Kind.DATA_MODE:
+        if event.kind is Kind.COMMIT:
+            return [self._record_commit(session, attempt, event)]
+        if event.kind is Kind.DATA_MODE:
             session.exact_data = data.get("exact") is True
             session.retries_data = session.exact_data or data.get("retries") is True
             if (step := get_int(data, "skipped_step")) is not None:
                 self.counter.rejected[step] = session.replicas
-        elif kind is Kind.COMMIT:
-            return [self._record_commit(session, attempt, event)]
+        elif attempt is not None:
+            self._record_in_attempt(session, attempt, event)
         self._end_attempt(session, before, event)
         return ()
+
+    def _record_in_attempt(self, session: SessionLedger, attempt: Attempt, event: Event) -> None:
+        if event.kind is Kind.PROGRESSED:
+            self._record_first_progress(attempt, event)
+        elif event.kind is Kind.PROGRESS:
+            self._record_sample(session, attempt, event)
+        elif event.kind is Kind.PHASE:
+            self._record_state_source(attempt, event)
+        elif event.kind is Kind.JIT_ENDED and event.data.get("complete"):
+            attempt.jit_step = get_int(event.data, "step")
+        elif event.kind is Kind.BATCHES and attempt.votes:
+            self.counter.correct(event, attempt.votes[-1].commits.last, session.replicas)
+
+    def _record_first_progress(self, attempt: Attempt, event: Event) -> None:
+        attempt.record_progress(occurred_at(event))
+        previous = self._previous(attempt)
+        if previous is None:
+            return
+        previous.is_continued = True
+        if previous.checkpointed_at is None:
+            previous.checkpointed_at = get_number(event.data, "saved")
+
+    def _record_sample(self, session: SessionLedger, attempt: Attempt, event: Event) -> None:
+        replica = attempt.replica
+        at = occurred_at(event)
+        attempt.record_progress(at)
+        if self.training.of(replica).member and not attempt.votes:  # it stands for all that start together
+            for peer in session.running.values():
+                peer.first = peer.first or at
+        if tokens := get_int(event.data, "tokens"):
+            self.counter.reported[replica] = tokens
+            self.counter.most_reported[replica] = max(tokens, self.counter.most_reported[replica])
+        step = get_int(event.data, "step")
+        if step is not None:
+            attempt.samples.append((at, step))
+
+    def _record_state_source(self, attempt: Attempt, event: Event) -> None:
+        """Records a heal, or that an attempt continues exactly where the previous one has ended."""
+        source = event.data.get("source")
+        step = get_int(event.data, "source_step")
+        if source == "peer":
+            attempt.healed_at.add(step or 0)
+        elif source in ("jit", "snapshot"):
+            previous = self._previous(attempt)
+            if previous is None:
+                return
+            if source == "snapshot" or previous.jit_step == step:
+                previous.checkpointed_at = previous.end
 
     def _find_or_add_attempt(self, session: SessionLedger, event: Event) -> Attempt | None:
         """Returns the attempt that an event refers to, creating it on RANKS_STARTED."""
@@ -365,16 +414,19 @@ class Ledger:
         assert event.replica is not None
         old = before.replicas[event.replica]
         new = self.state.replicas[event.replica]
-        if old.state in RANKS_RUN and new.state not in RANKS_RUN:
-            attempt = session.attempts.get((old.id, old.attempt))
-            if attempt is not None and attempt.end is None:
-                attempt.end = occurred_at(event)
-                attempt.succeeded = new.state is State.FINISHED
-                move = self.state.moves.current
-                if move and move.stopped and (move.replica, move.attempt) == (old.id, old.attempt):
-                    attempt.moved = move.method is not Method.RESTART
-                if attempt.moved and (attempt.votes or attempt.samples):  # the pause is downtime, not lost work
-                    attempt.end = attempt.newest
+        if old.state not in RANKS_RUN or new.state in RANKS_RUN:
+            return
+        attempt = session.attempts.get((old.id, old.attempt))
+        if attempt is None or attempt.end is not None:
+            return
+        attempt.end = occurred_at(event)
+        attempt.succeeded = new.state is State.FINISHED
+        move = self.state.moves.current
+        if move and move.stopped and (move.replica, move.attempt) == (old.id, old.attempt):
+            attempt.moved = move.method is not Method.RESTART
+        has_trained = bool(attempt.votes or attempt.samples)
+        if attempt.moved and has_trained:  # the pause is downtime, not lost work
+            attempt.end = attempt.newest
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:

@@ -67,13 +67,15 @@ class _Attempt:
         return lost._replace(counted_restarts=int(lost.exact))
 
     def _difference(self, before: _Attempt) -> LostUpdates:
-        if self.is_unverified or (self.resumed is None and self.first is None):
+        knows_start = self.resumed is not None or self.first is not None
+        if self.is_unverified or not knows_start:
             return LostUpdates(exact=False)
         reached = before.resumed if before.last is None else before.last
         if reached is None:
             return LostUpdates(exact=before.exited and not before.trained)
         reports_every_step = before.stride == 1
-        knows_end = before.saved_at_end or (before.exited and (reports_every_step or not before.trained))
+        has_reported_all = reports_every_step or not before.trained
+        knows_end = before.saved_at_end or (before.exited and has_reported_all)
         if self.resumed is not None:
             return LostUpdates(max(0, reached - self.resumed), knows_end)
         assert self.first is not None
@@ -104,7 +106,8 @@ class LostUpdateCounter:
                 self._advance(commits)
         elif event.kind is Kind.RUN_STARTED and event.data.get("relaunched"):
             for replica in self._current.keys() - self._previous.keys():
-                self._current[replica].exited |= not self._current[replica].trained  # it was held before its update
+                if not self._current[replica].trained:  # it was held before its first update
+                    self._current[replica].exited = True
         elif event.replica is None:
             return
         elif event.kind is Kind.RANKS_STARTED:
@@ -117,11 +120,11 @@ class LostUpdateCounter:
                 _update(attempt, event)
 
     def _start(self, replica: int, number: int | None) -> None:
-        if replica in self._current and (number or 0) <= (self._current[replica].number or 0):
+        ended = self._current.get(replica)
+        if ended is not None and (number or 0) <= (ended.number or 0):
             return  # a follower may see events again that its initial count includes
         if self._newest_commit is not None:
             self._commit_before_start[replica, number] = self._newest_commit
-        ended = self._current.get(replica)
         self._current[replica] = _Attempt(number, stride=ended.stride if ended else None)
         if ended is None:
             return
@@ -132,7 +135,7 @@ class LostUpdateCounter:
         self._previous[replica] = ended
 
     def _commit(self, replica: int, event: Event) -> None:
-        """An attempt's first commit shows a rollback if its sync step was committed before the attempt started."""
+        """Counts a rollback if an attempt's first commit repeats a sync step from before the attempt's start."""
         commit = from_event(event)
         if not commit.committed:
             return
@@ -148,7 +151,9 @@ class LostUpdateCounter:
         self._advance(commit)
 
     def _advance(self, commits: Commits) -> None:
-        if commits.committed and (self._newest_commit is None or commits.last > self._newest_commit.last):
+        if not commits.committed:
+            return
+        if self._newest_commit is None or commits.last > self._newest_commit.last:
             self._newest_commit = commits
 
 
@@ -173,7 +178,8 @@ def _update(attempt: _Attempt, event: Event) -> None:
             attempt.exited = True
         case Kind.JIT_ENDED if data.get("complete") and (step := get_int(data, "step")) is not None:
             attempt.last = max(step, attempt.last or 0)
-            attempt.saved_at_end |= not data.get("last_snapshot")
+            if not data.get("last_snapshot"):
+                attempt.saved_at_end = True
 
 
 def _sum(*counts: LostUpdates) -> LostUpdates:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from slurm_ft.core import notes
 from slurm_ft.core.commits import from_record
@@ -12,6 +13,11 @@ from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 WINDOW_SECONDS = 1800.0
 """Long enough to include the evaluations and checkpoints that recur during the training."""
 MAX_POINTS = 1000
+
+
+class _Point(NamedTuple):
+    t: float
+    step: int
 
 
 class StepPace:
@@ -25,7 +31,7 @@ class StepPace:
     def __init__(self) -> None:
         self.step_seconds: float | None = None
         self.total_steps: int | None = None
-        self._points: deque[tuple[float, int]] = deque(maxlen=MAX_POINTS)
+        self._points: deque[_Point] = deque(maxlen=MAX_POINTS)
         self._has_first_step = True
 
     def observe(self, event: Event) -> None:
@@ -42,20 +48,22 @@ class StepPace:
 
     def _add(self, t: float, step: int) -> None:
         points = self._points
-        if points and (t <= points[-1][0] or step <= points[-1][1]):
+        if points and (t <= points[-1].t or step <= points[-1].step):
             return
-        points.append((t, step))
+        points.append(_Point(t, step))
         if self._has_first_step and len(points) > 2:  # the first step may include minutes of compilation
             self._has_first_step = False
             points.popleft()
-        while len(points) > 2 and t - points[1][0] >= WINDOW_SECONDS:
+        while len(points) > 2 and t - points[1].t >= WINDOW_SECONDS:
             points.popleft()
         if len(points) > 1:
-            self.step_seconds = (t - points[0][0]) / (step - points[0][1])
+            self.step_seconds = (t - points[0].t) / (step - points[0].step)
 
     def seconds_left(self, step: int | None, total_steps: int | None) -> float | None:
         """Returns the training time from `step` to `total_steps`, or None if it is unknown or over."""
-        if step is None or total_steps is None or self.step_seconds is None or step >= total_steps:
+        if step is None or total_steps is None:
+            return None
+        if self.step_seconds is None or step >= total_steps:
             return None
         return (total_steps - step) * self.step_seconds
 

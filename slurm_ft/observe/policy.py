@@ -29,7 +29,8 @@ def features(spec: RunSpec, ledger: Ledger) -> set[RunFeature]:
     """Returns what a run uses. Several replicas count as using torchft until they have shown otherwise."""
     several_replicas = (len(ledger.state.replicas) or spec.replicas) > 1
     has_manager = ledger.state.uses_torchft or bool(ledger.training.members)
-    torchft = has_manager or (several_replicas and not ledger.state.separate and not spec.roles)
+    may_synchronize = several_replicas and not ledger.state.separate and not spec.roles
+    torchft = has_manager or may_synchronize
     keeper = spec.replica.keeper != "off" or spec.replica.on_demand_copies > 0
     backend = backend_of(spec.cluster)
     used = {

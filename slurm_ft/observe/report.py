@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from slurm_ft.core.checkpoints import Checkpoint
+from slurm_ft.core.commits import Commits
 from slurm_ft.core.divergence import sync_warnings
 from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
@@ -23,7 +24,7 @@ from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import COMM_ABORT, STAGES, VOTES, Incident
 from slurm_ft.observe.jobs import with_queue
-from slurm_ft.observe.ledger import Ledger, SessionLedger
+from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 from slurm_ft.observe.status import (
     RIGHT,
     RunStatus,
@@ -214,23 +215,34 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
 
 def _steps(sessions: Sequence[SessionLedger]) -> StepTotals | None:
     attempts = [attempt for session in sessions for attempt in session.attempts.values()]
-    votes = [vote.commits for vote in {vote for attempt in attempts for vote in attempt.votes}]  # deduplicate
+    distinct_votes = {vote for attempt in attempts for vote in attempt.votes}
+    votes = [vote.commits for vote in distinct_votes]
     if not votes:
         return None
-    trained = [commits for commits in votes if commits.train]
-    if not trained:
-        committed = CommittedSteps()
-        tried = CommittedSteps()
-        for commits in sorted(votes, key=attrgetter("first")):
-            tried.add(commits.first, commits.last)
-            if commits.committed:
-                committed.add(commits.first, commits.last)
-        return StepTotals(len(committed), len(tried), "torchft")
-    samples = [step for attempt in attempts for _, step in attempt.samples]
-    newest = max((commits.train[1] for commits in trained if commits.train and commits.committed), default=0)
-    reached = max(*samples, *(commits.train[1] for commits in trained if commits.train), 0)
-    if sessions[-1].exact_data is not None:  # a script may report a step only after its commit, or not every step
-        newest = max([newest, *(min(reached, commits.last + 1) for commits in votes if commits.committed)])
+    if any(commits.train for commits in votes):
+        return _training_steps(attempts, votes, commits_every_step=sessions[-1].exact_data is not None)
+    return _sync_steps(votes)
+
+
+def _sync_steps(votes: Sequence[Commits]) -> StepTotals:
+    committed = CommittedSteps()
+    tried = CommittedSteps()
+    for commits in sorted(votes, key=attrgetter("first")):
+        tried.add(commits.first, commits.last)
+        if commits.committed:
+            committed.add(commits.first, commits.last)
+    return StepTotals(len(committed), len(tried), "torchft")
+
+
+def _training_steps(attempts: Sequence[Attempt], votes: Sequence[Commits], commits_every_step: bool) -> StepTotals:
+    sampled = [step for attempt in attempts for _, step in attempt.samples]
+    voted_on = [commits.train[1] for commits in votes if commits.train]
+    reached = max(0, *sampled, *voted_on)
+    committed = [commits for commits in votes if commits.committed]
+    newest = max((commits.train[1] for commits in committed if commits.train), default=0)
+    if commits_every_step:  # a script may report a step only after its commit, or not every step
+        for commits in committed:
+            newest = max(newest, min(reached, commits.last + 1))
     elif any(step == newest + 1 for attempt in attempts if attempt.succeeded for _, step in attempt.samples):
         newest += 1  # the script reports each step after its commit
     return StepTotals(newest, reached, "training")
@@ -251,20 +263,13 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += ["", *text.table(columns, rows, RIGHT), *job_lines(status, len(status.jobs)), ""]
     for job_id, notes in report.resumes:
         output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
-    output.append(f"incidents: {len(report.incidents)}")
-    has_several = len(status.replicas) > 1
-    synchronized = has_several and report.goodput.basis == "commits"
-    if status.is_mesh and not report.training.lost.exact:  # there may have been no survivor
-        synchronized = False
-    for incident in report.incidents:
-        output += incident_lines(incident, synchronized and incident.replica >= 0, has_several)
+    output += _incident_section(report)
     output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)
-    output += jit.lines(report.jit_checkpoints, has_several)
-    output += filter(None, [_goodput_line(report), *_time_lines(report)])
-    is_absent_without_failure = report.skipped and report.skipped.absent and not report.training.has_failed
-    if report.skipped and (report.skipped.failed or is_absent_without_failure):
-        output.append(report.skipped.describe())
+    output += jit.lines(report.jit_checkpoints, len(status.replicas) > 1)
+    output += _goodput_lines(report)
+    output += _time_lines(report)
+    output += _skipped_lines(report)
     if protection := training.protection_lines(report.training):
         output += ["", *protection]
     output += report.failure_lines
@@ -279,34 +284,75 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     return output
 
 
+def _incident_section(report: Report) -> list[str]:
+    has_several = len(report.status.replicas) > 1
+    synchronized = has_several and report.goodput.basis == "commits"
+    if report.status.is_mesh and not report.training.lost.exact:  # there may have been no survivor
+        synchronized = False
+    output = [f"incidents: {len(report.incidents)}"]
+    for incident in report.incidents:
+        output += incident_lines(incident, synchronized and incident.replica >= 0, has_several)
+    return output
+
+
+def _skipped_lines(report: Report) -> list[str]:
+    skipped = report.skipped
+    if skipped is None:
+        return []
+    is_absent_without_failure = skipped.absent and not report.training.has_failed
+    if skipped.failed or is_absent_without_failure:
+        return [skipped.describe()]
+    return []
+
+
 def _training(report: Report, alive: bool | None) -> Training:
     return training.of_dead_run(report.training) if report.status.state(alive) == "DEAD" else report.training
 
 
 def incident_lines(incident: Incident, survivors: bool, has_several: bool = True) -> list[str]:
     """Formats an incident's timeline. With `survivors`, adds what the other replicas committed and lost meanwhile."""
-    commits = incident.stages.keys() & {"joined", "committed"}
-    names = [name for name in STAGES if name in incident.stages and not (name == "progressed" and commits)]
-    stages = [f"{name} {text.short(incident.stages[name])}" for name in names]
+    details = [story.cause(incident), story.consequence(incident)]
+    if incident.source:
+        details.append(f"state from: {incident.source_description}")
+    output = [f"  {text.clean(_timeline(incident, has_several))}"]
+    output += [f"      {text.clean(detail)}" for detail in details if detail]
+    affects_all = incident.replica == VOTES or incident.cause == COMM_ABORT
+    if survivors and not affects_all:
+        output.append(f"      {_survivor_activity(incident)}")
+    return output
+
+
+def _timeline(incident: Incident, has_several: bool) -> str:
+    """Returns the line with an incident's cause, the times of its stages, and its outcome."""
     label = incident.label if has_several else incident.short_label
-    line = "  ".join([f"{label} {incident.cause_description}".lstrip(), *stages])
+    parts = [f"{label} {incident.cause_description}".lstrip()]
+    names = [name for name in STAGES if name in incident.stages]
+    if "joined" in incident.stages or "committed" in incident.stages:
+        names = [name for name in names if name != "progressed"]
+    parts += [f"{name} {text.short(incident.stages[name])}" for name in names]
     has_outlasted_job = incident.needs_job or incident.recovered_in
-    line += f"  ({incident.restart_description})" if incident.restart_level and not has_outlasted_job else ""
+    if incident.restart_level and not has_outlasted_job:
+        parts.append(f"({incident.restart_description})")
     if incident.outcome != "healed" or incident.recovered_in:
-        line += f"  {incident.outcome_description}" + (f": {incident.why}" if incident.why not in incident.what else "")
-    line = f"  {text.clean(line)}"
-    source = incident.source and f"state from: {incident.source_description}"
-    details = filter(None, (story.cause(incident), story.consequence(incident), source))
-    state = [f"      {text.clean(detail)}" for detail in details]
-    if incident.replica == VOTES or incident.cause == COMM_ABORT or not survivors:
-        return [line, *state]
-    lost = f"; survivors lost up to {text.plural(incident.lost, 'training step')} each" if incident.lost else ""
-    activity = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"
-    activity = activity if incident.survivor_commits else "no survivor committed"
-    return [line, *state, f"      {activity} while replica {incident.replica} was down{lost}"]
+        outcome = incident.outcome_description
+        if incident.why not in incident.what:
+            outcome += f": {incident.why}"
+        parts.append(outcome)
+    return "  ".join(parts)
 
 
-def _goodput_line(report: Report) -> str:
+def _survivor_activity(incident: Incident) -> str:
+    if incident.survivor_commits:
+        line = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"
+    else:
+        line = "no survivor committed"
+    line += f" while replica {incident.replica} was down"
+    if incident.lost:
+        line += f"; survivors lost up to {text.plural(incident.lost, 'training step')} each"
+    return line
+
+
+def _goodput_lines(report: Report) -> list[str]:
     percent = report.goodput.percent
     parts = []
     if report.was_interrupted and not report.status.roles:
@@ -316,24 +362,28 @@ def _goodput_line(report: Report) -> str:
     if report.steps is not None:
         unit = "training" if report.steps.unit == "training" else "sync"
         parts.append(f"committed {unit} steps {report.steps.committed}/{report.steps.tried}")
-    return "   ".join(parts)
+    return ["   ".join(parts)] if parts else []
 
 
 def _time_lines(report: Report) -> list[str]:
     goodput = report.goodput
     if goodput.percent is None:
         return []
-    shares = ((getattr(goodput, name), label) for name, label in SHARES.items())
-    spent = "  ".join(f"{name} {seconds:.1f}" for seconds, name in shares)
-    overheads = [
-        f"{name} {text.short(seconds)}"
-        for name, seconds in (("startup", goodput.startup), ("shutdown", goodput.shutdown))
-        if seconds is not None
-    ]
+    output = []
+    if report.was_interrupted:
+        unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
+        spent = "  ".join(f"{label} {getattr(goodput, name):.1f}" for name, label in SHARES.items())
+        output.append(f"time in {unit}: {spent}")
+    overheads = []
+    if goodput.startup is not None:
+        overheads.append(f"startup {text.short(goodput.startup)}")
+    if goodput.shutdown is not None:
+        overheads.append(f"shutdown {text.short(goodput.shutdown)}")
     if report.sessions > 1:
         overheads.append(f"waited between jobs {text.span(total_waited(report.status))} (not part of the goodput)")
-    unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
-    return [f"time in {unit}: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
+    if overheads:
+        output.append("  ".join(overheads))
+    return output
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:

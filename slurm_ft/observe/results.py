@@ -23,17 +23,22 @@ def lines(results: Mapping[int, Checkpoint]) -> list[str]:
         path = checkpoint.model or checkpoint.path or "the program did not report a path"
         output.append(text.clean(f"{kind}{suffix} (training step {checkpoint.step}): {path}"))
     omitted = len(output) - MAX_LINES
-    return output if omitted <= 0 else [*output[:MAX_LINES], f"... and {omitted} more; see `slurm-ft report --json`"]
+    if omitted > 0:
+        return [*output[:MAX_LINES], f"... and {omitted} more; see `slurm-ft report --json`"]
+    return output
 
 
 def jit_lines(ledger: Ledger) -> list[str]:
     """Lists the just-in-time checkpoints from which the run would resume."""
     several = len(ledger.state.replicas) > 1
-    return [
-        f"just-in-time checkpoint{f' of replica {replica}' if several else ''} (training step {event.data['step']}): "
-        f"to resume from it, use the same --run-dir{jit_caveat(event.data)}"
-        for replica, event in ledger.jit.current.items()
-    ][:MAX_LINES]
+    output = []
+    for replica, event in ledger.jit.current.items():
+        owner = f" of replica {replica}" if several else ""
+        output.append(
+            f"just-in-time checkpoint{owner} (training step {event.data['step']}): "
+            f"to resume from it, use the same --run-dir{jit_caveat(event.data)}"
+        )
+    return output[:MAX_LINES]
 
 
 def stop_lines(ledger: Ledger) -> list[str]:
@@ -52,7 +57,9 @@ def stop_lines(ledger: Ledger) -> list[str]:
     if any(checkpoint.t > save.t for checkpoint in ledger.checkpoints.results().values()):  # it completed late
         return checkpoints
     earlier = [f"from before this stop: {line}" for line in checkpoints]
-    return [f"nothing was saved at this stop: {why}", *(earlier or ["the run has reported no earlier checkpoint"])]
+    if not earlier:
+        earlier = ["the run has reported no earlier checkpoint"]
+    return [f"nothing was saved at this stop: {why}", *earlier]
 
 
 def _has_last_state(ledger: Ledger, replica: Replica) -> bool:

@@ -78,21 +78,27 @@ def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = 
             raise
     if environ.get(env.RUN):
         return RunPaths(_resolve(environ[env.RUN], folder, environ))
-    job = environ.get("SLURM_JOB_ID")
-    if job and (match := _search_with_records(job, all_runs(folder), environ)) is not None:
-        return RunPaths(match)
+    if job := environ.get("SLURM_JOB_ID"):
+        match = _search_with_records(job, all_runs(folder), environ)
+        if match is not None:
+            return RunPaths(match)
     return RunPaths(_resolve(LAST, folder, environ))
 
 
 def _refuse_queued_job(run: str, environ: Mapping[str, str]) -> None:
-    """A job from plain sbatch, or a task of an array, has no run folder until it starts. Raises RunFolderError."""
+    """Raises RunFolderError if `run` is the ID of a pending job.
+
+    A job from plain sbatch, or a task of an array, has no run folder until it starts.
+    """
     client = SlurmClient(cluster=cluster_of(environ), timeout=QUERY_TIMEOUT)
     queue = client.queue([run] if _looks_like_job(run) else [])
-    listed = () if isinstance(queue, Unreachable) else queue.values()
-    if job := next((job for job in listed if job.state.state.pending), None):
-        waiting = describe_queue(RunStatus(None, queued=replace(job, job_id=run)))
-        hint = f"its run appears when it starts, and `scancel {run}` takes it out of the queue"
-        raise RunFolderError(waiting, hint) from None
+    if isinstance(queue, Unreachable):
+        return
+    for job in queue.values():
+        if job.state.state.pending:
+            waiting = describe_queue(RunStatus(None, queued=replace(job, job_id=run)))
+            hint = f"its run appears when it starts, and `scancel {run}` takes it out of the queue"
+            raise RunFolderError(waiting, hint) from None
 
 
 def _resolve(run: str, runs: Path, environ: Mapping[str, str]) -> Path:
@@ -113,25 +119,34 @@ def _resolve(run: str, runs: Path, environ: Mapping[str, str]) -> Path:
 
 
 def _search_with_records(run: str, known: list[Path], environ: Mapping[str, str]) -> Path | None:
-    """Also finds the run of a job in any other directory. Of a script's runs, it returns the latest."""
+    """Like `_search`, but also finds a job's run in any other directory. Of a script's runs, returns the latest."""
     match = _search(run, known)
     record = job_record.find(run, environ) if _looks_like_job(run) else None
     if record is None:
         return match
-    latest = next(filter(is_run, (Path(stage.folder) for stage in reversed(record.stages))), None)
-    if match is not None and latest is not None:
-        is_recorded = any(Path(stage.root).resolve() == match.resolve() for stage in record.stages)
-        is_of_older_job = record.submit_dir == os.getcwd() and _created_at(match) < record.t
-        if latest.resolve() == match.resolve() or not (is_recorded or is_of_older_job):
-            return match
-    return latest or match
+    recorded = (Path(stage.folder) for stage in reversed(record.stages))
+    latest = next(filter(is_run, recorded), None)
+    if latest is None:
+        return match
+    if match is None:
+        return latest
+    if latest.resolve() == match.resolve():
+        return match
+    is_earlier_stage = any(Path(stage.root).resolve() == match.resolve() for stage in record.stages)
+    is_of_older_job = record.submit_dir == os.getcwd() and _created_at(match) < record.t
+    return latest if is_earlier_stage or is_of_older_job else match
 
 
 def _search(run: str, known: list[Path]) -> Path | None:
     """Finds a run by directory name or job ID, then by run name. `known` must be sorted newest first."""
     by_job = _looks_like_job(run)
-    by_folder = (folder for folder in known if folder.name == run or (by_job and folder.name.endswith(f"-{run}")))
-    return next(by_folder, None) or next((folder for folder in known if run in _names(folder)), None)
+    for folder in known:
+        if folder.name == run or (by_job and folder.name.endswith(f"-{run}")):
+            return folder
+    for folder in known:
+        if run in _names(folder):
+            return folder
+    return None
 
 
 def _looks_like_job(run: str) -> bool:
@@ -161,18 +176,22 @@ def _hint(run: str, known: list[Path], runs: Path) -> str:
         return _hint_for_none(runs)
     names = [folder.name for folder in known]
     similar = difflib.get_close_matches(run, names, MAX_SUGGESTIONS, 0.5)
-    return (
-        f"similar names: {', '.join(similar)}"
-        if similar
-        else f"the newest runs are: {', '.join(names[:MAX_SUGGESTIONS])}"
-    )
+    if similar:
+        return f"similar names: {', '.join(similar)}"
+    return f"the newest runs are: {', '.join(names[:MAX_SUGGESTIONS])}"
 
 
-def hint_for_elsewhere() -> str:
-    """Names the run of the user's latest job, or returns "". It is no default, because `stop` would use that too."""
+def hint_for_elsewhere() -> str | None:
+    """Returns a hint that names the run of the user's latest job, if any.
+
+    That run is no default, because `stop` would use it too.
+    """
     record = job_record.find("*", os.environ)
-    if record is None or not record.stages or not is_run(folder := Path(record.stages[-1].folder)):
-        return ""
+    if record is None or not record.stages:
+        return None
+    folder = Path(record.stages[-1].folder)
+    if not is_run(folder):
+        return None
     return f"your latest job has its run in `{folder}`: pass `--runs {shlex.quote(str(folder.parent))}`"
 
 
@@ -227,7 +246,8 @@ def with_unlogged_end(status: RunStatus, paths: RunPaths) -> RunStatus:
 
 def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Fills in each replica's reason from the event log. The final `state.json` of a run has no reasons."""
-    if status.ended is None or all(row.reason for row in status.replicas) or not os.path.isfile(paths.events):
+    lacks_reasons = status.ended is not None and not all(row.reason for row in status.replicas)
+    if not lacks_reasons or not os.path.isfile(paths.events):
         return status
     reasons = {row.id: row.reason for row in _from_events(ledger_of(paths), paths, now).replicas}
     rows = (row if row.reason else replace(row, reason=reasons.get(row.id, "")) for row in status.replicas)
@@ -236,8 +256,9 @@ def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
 
 def _from_events(ledger: Ledger, paths: RunPaths, now: float) -> RunStatus:
     # If the log is stale, use the time of its last event, so that the durations in the reasons stop growing.
-    fresh = ledger.last is None or now - ledger.last <= STALE_SECONDS
-    as_of = now if fresh or ledger.last is None else ledger.last
+    as_of = now
+    if ledger.last is not None and now - ledger.last > STALE_SECONDS:
+        as_of = ledger.last
     return with_name(from_ledger(ledger, as_of, policy_of(paths)[0]), paths)
 
 
@@ -257,13 +278,16 @@ def with_name(status: RunStatus, paths: RunPaths) -> RunStatus:
 def _refresh_from_log(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Prefers the event log if `state.json` is stale, as when the controller was killed between writing the two."""
     age = status.age(now)
-    if status.ended is not None or (age is not None and age <= STALE_SECONDS) or not os.path.isfile(paths.events):
+    is_fresh = age is not None and age <= STALE_SECONDS
+    if is_fresh or status.ended is not None or not os.path.isfile(paths.events):
         return status
     with contextlib.suppress(OSError):
         if status.t is not None and paths.events.stat().st_mtime <= status.t:
             return status
     ledger = ledger_of(paths)
-    if ledger.last is None or (status.t is not None and ledger.last <= status.t):
+    if ledger.last is None:
+        return status
+    if status.t is not None and ledger.last <= status.t:
         return status
     return _from_events(ledger, paths, now)
 

@@ -165,12 +165,14 @@ class RunStatus:
     @property
     def bad_loss(self) -> tuple[str, ...]:
         """One warning if the loss of an active replica is NaN or infinite; otherwise empty."""
-        rows = (row for row in self.replicas if row.state not in (State.FAILED, State.PARKED))
-        bad = next((row for row in rows if not math.isfinite(row.loss or 0.0)), None)
-        if bad is None:
-            return ()
-        subject = f"the loss of replica {bad.id}" if len(self.replicas) > 1 and not bad.role else "the loss"
-        return (f"{subject} is {bad.loss}",)
+        for row in self.replicas:
+            is_active = row.state not in (State.FAILED, State.PARKED)
+            if not is_active or row.loss is None or math.isfinite(row.loss):
+                continue
+            if len(self.replicas) > 1 and not row.role:
+                return (f"the loss of replica {row.id} is {row.loss}",)
+            return (f"the loss is {row.loss}",)
+        return ()
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -204,7 +206,8 @@ class RunStatus:
         if self.started is None:
             return None
         finished = self.ended is not None or alive is False
-        return max(0.0, (self.t if finished and self.t is not None else now) - self.started)
+        end = self.t if finished and self.t is not None else now
+        return max(0.0, end - self.started)
 
     def state(self, alive: bool | None = None) -> str:
         """Summarizes the run's state in one word.
@@ -216,13 +219,16 @@ class RunStatus:
             `WAITING`, `RUNNING`, `STOPPING` or `DEAD`; after the end, `DONE`, `STOPPED` or `FAILED` with the exit code,
                 as in `FAILED:1`.
         """
+        if self.ended == 0:
+            return "DONE:0"
         if self.ended is not None:
-            stopped = self.stop and self.ended not in (EXIT_FAILED, EXIT_PERMANENT, EXIT_LAUNCH)
-            word = "DONE" if self.ended == 0 else "STOPPED" if stopped else "FAILED"
-            return f"{word}:{self.ended}"
+            was_stopped = self.stop and self.ended not in (EXIT_FAILED, EXIT_PERMANENT, EXIT_LAUNCH)
+            return f"STOPPED:{self.ended}" if was_stopped else f"FAILED:{self.ended}"
         if self.started is None:
             return "WAITING"
-        return "DEAD" if alive is False else "STOPPING" if self.stop else "RUNNING"
+        if alive is False:
+            return "DEAD"
+        return "STOPPING" if self.stop else "RUNNING"
 
 
 Snapshot = RunStatus
@@ -360,9 +366,12 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
 
 
 def _final_reason(replica: Replica, end_reason: str) -> str:
-    if replica.state in FINAL:
-        return replica.why or ("all ranks exited with code 0" if replica.state is State.DONE else "stopped")
-    return f"the run ended while it was {replica.state}" + (f": {end_reason}" if end_reason else "")
+    if replica.state not in FINAL:
+        reason = f"the run ended while it was {replica.state}"
+        return f"{reason}: {end_reason}" if end_reason else reason
+    if replica.why:
+        return replica.why
+    return "all ranks exited with code 0" if replica.state is State.DONE else "stopped"
 
 
 def select(status: RunStatus, selector: str | None) -> RunStatus:
@@ -496,8 +505,11 @@ def columns_for(status: RunStatus, columns: Sequence[str]) -> list[str]:
     if status.roles:
         return role_columns(columns)
     rows = status.replicas
-    unused = {"REPLICA"} if len(rows) == 1 else set()
-    unused |= set() if len(rows) > 1 or any(row.committed for row in rows) else {"COMMITTED"}
+    unused = set()
+    if len(rows) == 1:
+        unused.add("REPLICA")
+    if len(rows) <= 1 and not any(row.committed for row in rows):
+        unused.add("COMMITTED")
     shown = [name for name in columns if name not in unused]
     if any(row.loss_step not in (None, row.step) for row in rows):
         shown.insert(shown.index("LOSS") + 1, "LOSS_STEP")
@@ -516,7 +528,7 @@ def table(
     """Formats the replica table. Raises UsageError for an unknown column."""
     body = [text.cells(columns, values(row, now)) for row in rows]
     if not body:
-        text.cells(columns, values(ReplicaRow(0)))
+        text.cells(columns, values(ReplicaRow(0)))  # only to check the columns' names
     return text.table(columns, body, RIGHT, header)
 
 
@@ -557,9 +569,11 @@ def to_json(status: RunStatus, now: float, alive: bool | None = None, folder: st
 
 
 def whole_run_json(status: RunStatus, now: float, alive: bool | None) -> dict[str, Any]:
-    job = status.queued
+    queued = None
+    if job := status.queued:
+        queued = {"job_id": job.job_id, "reason": job.reason, "expected_start": text.iso(job.expected_start)}
     return {
-        "queued": job and {"job_id": job.job_id, "reason": job.reason, "expected_start": text.iso(job.expected_start)},
+        "queued": queued,
         **({"queue_error": status.queue_error} if status.queue_error else {}),
         "total_elapsed": text.rounded(total_elapsed(status, now, alive)),
         "total_restarts": total_restarts(status),
@@ -614,6 +628,8 @@ def with_measured(status: RunStatus, state: RunStatus) -> RunStatus:
 
 
 def _newer(row: ReplicaRow, other: ReplicaRow | None) -> ReplicaRow:
-    if other is None or other.attempt != row.attempt or other.step is None or other.step < (row.step or 0):
+    if other is None or other.attempt != row.attempt:
+        return row
+    if other.step is None or other.step < (row.step or 0):
         return row
     return replace(row, step=other.step, loss=other.loss, loss_step=other.loss_step, tokens=other.tokens)

@@ -18,18 +18,22 @@ LOG_BYTES = 1 << 16
 
 def with_srun_reasons(status: RunStatus, paths: RunPaths) -> RunStatus:
     """Uses srun's message as the reason of each replica that is waiting for its job step."""
-    rows = tuple(
-        replace(row, reason=f"waiting for Slurm to create the job step: {reason}")
-        if row.state == LAUNCHING and (reason := _retry_reason(paths, row.id))
-        else row
-        for row in status.replicas
-    )
-    return replace(status, replicas=rows)
+    rows = []
+    for row in status.replicas:
+        reason = _retry_reason(paths, row.id) if row.state == LAUNCHING else None
+        if reason:
+            row = replace(row, reason=f"waiting for Slurm to create the job step: {reason}")
+        rows.append(row)
+    return replace(status, replicas=tuple(rows))
 
 
-def _retry_reason(paths: RunPaths, replica: int) -> str:
-    """Returns why srun is retrying to create the replica's latest job step, or "" if it is not retrying."""
-    steps = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
-    newest = max(steps, key=lambda path: int(path.stem.partition("_")[2] or 0), default=None)
-    matches = SRUN_MESSAGE.findall(read_log(newest, -LOG_BYTES)) if newest else []
-    return str(matches[-1]) if matches else ""
+def _retry_reason(paths: RunPaths, replica: int) -> str | None:
+    """Returns why srun is retrying to create the replica's latest job step, or None if it is not retrying."""
+    logs = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
+    if not logs:
+        return None
+    newest = max(logs, key=lambda path: int(path.stem.partition("_")[2] or 0))
+    reasons = SRUN_MESSAGE.findall(read_log(newest, -LOG_BYTES))
+    if not reasons or not reasons[-1]:  # "Step created" matches with an empty reason
+        return None
+    return str(reasons[-1])

@@ -17,11 +17,11 @@ MAX_REPLICAS = 3
 LOG_LINES = 12
 
 
-def lost_events_warning(paths: RunPaths, ledger: Ledger, code: int) -> str:
-    """Returns a warning if the run has ended with `code`, but could not log that, otherwise ""."""
+def lost_events_warning(paths: RunPaths, ledger: Ledger, code: int) -> str | None:
+    """Returns a warning if the run has ended with `code`, but could not log that."""
     job_id = str(ledger.run_info.get("job_id", ""))
     if ledger.state.ended is not None or outcome.unlogged_exit_code(paths, job_id) != code:
-        return ""
+        return None
     end = f"ended with exit code {code}" if code else "finished"
     problem = "is full" if outcome.is_full(paths) else "could not be written"
     return f"the run has {end}, but its last events and output are lost, because the run folder {paths.root} {problem}"
@@ -54,7 +54,8 @@ def recovery_lines(ledger: Ledger) -> list[str]:
         outcome = f"{sum(incident.outcome == 'healed' for incident in incidents)} recovered"
     else:
         outcome = f"replica {first.replica} {story.outcome(first)}"
-        outcome += ", while the other replicas kept training" if first.survivor_commits else ""
+        if first.survivor_commits:
+            outcome += ", while the other replicas kept training"
     return [f"{text.plural(len(incidents), 'failure')}: {outcome} (details: `slurm-ft report`)"]
 
 
@@ -73,15 +74,25 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     if warning:
         return [warning]
     if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
-        try:
-            tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
-        except OSError as error:
-            tail = [str(error)]
-        return [
-            f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
-            *tail,
-        ]
+        return _controller_log_lines(paths, code)
     lines = data_lines(ledger) + results.lines(ledger.checkpoints.results()) + results.jit_lines(ledger)
+    return lines + _failure_lines(ledger, code)
+
+
+def _controller_log_lines(paths: RunPaths, code: int) -> list[str]:
+    try:
+        tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
+    except OSError as error:
+        tail = [str(error)]
+    return [
+        f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
+        *tail,
+    ]
+
+
+def _failure_lines(ledger: Ledger, code: int) -> list[str]:
+    """Returns the failures of the replicas that were given up, any hints, and the run's outcome."""
+    lines: list[str] = []
     states = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
     failed = [r.id for r in ledger.state.replicas if r.state in states and story.failures_of(r.id, ledger)]
     for replica in failed[:MAX_REPLICAS]:
@@ -93,9 +104,9 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
         lines += ["", f"hint: {ARGUMENTS_HINT}"]
     if failed and (mpi_hint := story.mpi_hint(ledger)):
         lines += ["", f"hint: {mpi_hint}"]
+    if failed:
+        lines.append("")
     if failed or code not in {EXIT_TRY_AGAIN, *STOP_CODES}:  # tracebacks must not push the outcome out of sight
-        lines += [
-            *([""] if failed else []),
-            f"run ended with {describe_end(code, ledger.end_reason, ledger.state.is_mesh or bool(ledger.state.roles))}",
-        ]
+        is_mesh = ledger.state.is_mesh or bool(ledger.state.roles)
+        lines.append(f"run ended with {describe_end(code, ledger.end_reason, is_mesh)}")
     return lines

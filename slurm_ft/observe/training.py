@@ -49,34 +49,54 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
     """Combines the history in `ledger` with the latest values in `status`. See `RunStatus.state` for `alive`."""
     step = None if _counts_from_restart(ledger, status) else status.step
     total_steps = ledger.pace.total_steps
-    rows = [row for row in status.replicas if row.loss is not None]
-    rows = [row for row in rows if row.state not in (State.FAILED, State.PARKED)] or rows
-    newest = max(rows, key=_step_of_loss, default=None)
-    losses = [
-        row.loss for row in rows if row.loss is not None and newest and _step_of_loss(row) == _step_of_loss(newest)
-    ]
-    lost = ledger.lost_updates.total
-    has_lost_job = any(session.ended is None for session in ledger.sessions[:-1])
-    has_failed = bool(ledger.incidents.all or lost.at_least or has_lost_job)
-    if _awaits_resume(ledger):
-        lost = lost._replace(exact=False)
-    if ledger.state.is_mesh and lost.at_least:  # it does not learn which checkpoint a restart has loaded
-        lost = LostUpdates(exact=False)
-    if status.roles:
-        lost = LostUpdates(exact=not has_failed)
+    eta = None
+    if status.ended is None and not status.stalls:
+        eta = ledger.pace.seconds_left(step, total_steps)
+    loss, loss_step = _newest_loss(status)
+    has_failed = _has_failed(ledger)
     training = Training(
         step=step,
         total_steps=total_steps,
-        loss=sum(losses) / len(losses) if losses else None,
-        eta=ledger.pace.seconds_left(step, total_steps) if status.ended is None and not status.stalls else None,
-        lost=lost,
+        loss=loss,
+        eta=eta,
+        lost=_lost_updates(ledger, status, has_failed),
         has_failed=has_failed,
         protection=ledger.protection,
-        loss_step=newest.loss_step if newest else None,
+        loss_step=loss_step,
         has_roles=bool(status.roles),
         work=ledger.work,
     )
     return of_dead_run(training) if status.state(alive) == "DEAD" else training
+
+
+def _newest_loss(status: RunStatus) -> tuple[float | None, int | None]:
+    """Returns the mean loss at the highest step that has one, and that step. Active replicas are preferred."""
+    rows = [row for row in status.replicas if row.loss is not None]
+    if not rows:
+        return None, None
+    if active := [row for row in rows if row.state not in (State.FAILED, State.PARKED)]:
+        rows = active
+    newest = max(rows, key=_step_of_loss)
+    step = _step_of_loss(newest)
+    losses = [row.loss for row in rows if row.loss is not None and _step_of_loss(row) == step]
+    return sum(losses) / len(losses), newest.loss_step
+
+
+def _has_failed(ledger: Ledger) -> bool:
+    has_lost_job = any(session.ended is None for session in ledger.sessions[:-1])
+    return bool(ledger.incidents.all or ledger.lost_updates.total.at_least or has_lost_job)
+
+
+def _lost_updates(ledger: Ledger, status: RunStatus, has_failed: bool) -> LostUpdates:
+    """Returns the ledger's count of lost updates, as far as it holds for this kind of run."""
+    lost = ledger.lost_updates.total
+    if status.roles:
+        return LostUpdates(exact=not has_failed)
+    if ledger.state.is_mesh and lost.at_least:  # it does not learn which checkpoint a restart has loaded
+        return LostUpdates(exact=False)
+    if _awaits_resume(ledger):
+        return lost._replace(exact=False)
+    return lost
 
 
 def _step_of_loss(row: ReplicaRow) -> int:
@@ -112,12 +132,15 @@ def lines(training: Training) -> list[str]:
     With torchft, failures cost batches. "updates lost: 0" would seem to contradict that count, and is left out.
     """
     counts_batches = training.work.planned_batches and training.lost.is_none
-    lost = training.lost if training.has_failed and not (training.has_roles or counts_batches) else None
+    shows_lost = training.has_failed and not training.has_roles and not counts_batches
+    lost = training.lost if shows_lost else None
     progress = describe_progress(
         training.step, training.total_steps, training.eta, training.loss, lost, training.loss_step
     )
-    work = training.work.lines() if training.has_failed else []
-    return list(filter(None, [progress, *work]))
+    output = [progress] if progress else []
+    if training.has_failed:
+        output += training.work.lines()
+    return output
 
 
 def protection_lines(training: Training) -> list[str]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, get_int
@@ -69,6 +69,18 @@ class Work:
         return [f"trained {self.batches} of {self.planned_batches} planned replica batches ({share:.1f} %){tokens}"]
 
 
+_Total = Literal["trained", "planned"]
+
+
+class _Entry(NamedTuple):
+    """What a vote has added to a total: `amount` batches for each of the sync `steps`."""
+
+    vote: Vote
+    total: _Total
+    steps: range
+    amount: float
+
+
 class WorkCounter:
     """Follows the successful votes of a run.
 
@@ -90,8 +102,8 @@ class WorkCounter:
         self.own_count: dict[str, Any] = {}
         self.most_tokens = 0
         self.newest: Commits | None = None
-        self._totals: dict[str, float] = {"trained": 0, "planned": 0}
-        self._entries: list[tuple[Vote, str, range, float]] = []  # what each of these sync steps has added to a total
+        self._totals: dict[_Total, float] = {"trained": 0, "planned": 0}
+        self._entries: list[_Entry] = []  # kept so that a rollback can take them back
         self._gaps: list[range] = []  # the sync steps before `newest` whose reports have not arrived
         self._counted_through = -1  # the last sync step in `own_count`
         self._sampled_tokens = 0.0
@@ -100,9 +112,12 @@ class WorkCounter:
     @property
     def batch_tokens(self) -> float:
         """The mean size of a batch, or 0 if it is unknown."""
+        if self._sampled_batches:
+            return self._sampled_tokens / self._sampled_batches
         newest = self.newest
-        estimate = (newest.tokens or 0) / max(1, newest.train[1]) if newest and newest.train else 0.0
-        return self._sampled_tokens / self._sampled_batches if self._sampled_batches else estimate
+        if newest is None or not newest.train:
+            return 0.0
+        return (newest.tokens or 0) / max(1, newest.train[1])
 
     def total(self, is_undisturbed: bool = False) -> Work:
         """Returns the count. The program's counters are more precise than a mean size, unless they are wrong."""
@@ -111,7 +126,8 @@ class WorkCounter:
         tokens = round(batches * self.batch_tokens)
         reported = sum(self.reported.values())
         lacks_last_step = 0 <= tokens - reported <= self.batch_tokens * len(self.reported)
-        if not tokens or (not self.own_count and (is_undisturbed or lacks_last_step)):
+        are_counters_right = not self.own_count and (is_undisturbed or lacks_last_step)
+        if not tokens or are_counters_right:
             tokens = reported
         return Work(tokens, tokens + round((planned - batches) * self.batch_tokens), round(batches), round(planned))
 
@@ -128,15 +144,20 @@ class WorkCounter:
         elif new.last == 0:  # a replica that finds no donor commits this step, and may then load a checkpoint or exit
             self.undone[vote] = 1
             return
-        for index, (earlier, name, steps, amount) in enumerate(self._entries):
-            if new.first < steps.stop:
-                kept = range(steps.start, new.first)
-                self._totals[name] -= amount * (len(steps) - len(kept))
-                self._entries[index] = earlier, name, kept, amount
-                self.undone[earlier] = min(len(earlier.commits), earlier.commits.last + 1 - new.first)
+        self._roll_back(new.first)
+
+    def _roll_back(self, first: int) -> None:
+        """Takes back the work of the sync steps from `first` on."""
+        for index, entry in enumerate(self._entries):
+            if first < entry.steps.stop:
+                kept = range(entry.steps.start, first)
+                self._totals[entry.total] -= entry.amount * (len(entry.steps) - len(kept))
+                self._entries[index] = entry._replace(steps=kept)
+                commits = entry.vote.commits
+                self.undone[entry.vote] = min(len(commits), commits.last + 1 - first)
         self.newest = None
         self._gaps.clear()
-        self._counted_through = new.first - 1
+        self._counted_through = first - 1
 
     def add(self, vote: Vote, left_out: int, replicas: int, is_exact: bool) -> None:
         """Counts a vote, whose first sync step has only healed `left_out` of its replicas.
@@ -170,28 +191,32 @@ class WorkCounter:
         self._gaps = list(filter(None, [*before, *behind, range(known + 1, commits.first)]))
         return [*filter(None, late), _after(commits, known)]
 
-    def _enter(self, vote: Vote, name: str, steps: range, factor: int) -> None:
+    def _enter(self, vote: Vote, name: _Total, steps: range, factor: int) -> None:
         """Adds to a total `factor` times the training steps that a vote has in these sync steps."""
         amount = factor * (_training_steps(vote.commits, steps.start) - _training_steps(vote.commits, steps.stop))
         self._totals[name] += amount
         if factor:
-            self._entries.append((vote, name, steps, amount / (len(steps) or 1)))
+            self._entries.append(_Entry(vote, name, steps, amount / max(1, len(steps))))
 
     def complete(self, first: Vote, interval: int) -> None:
         """Adds the step that an attempt's `first` vote lacks if the program reports each step after its commit."""
-        if self.own_count or not 1 < first.commits.lost == interval - 1:
+        counted = first.commits.lost
+        lacks_one_step = counted > 1 and counted == interval - 1
+        if self.own_count or not lacks_one_step:
             return
-        for index, (vote, name, steps, amount) in enumerate(self._entries):
-            if vote is first and len(steps) == 1:
-                self._totals[name] += amount / first.commits.lost
-                self._entries[index] = vote, name, steps, amount * interval / first.commits.lost
+        for index, entry in enumerate(self._entries):
+            if entry.vote is first and len(entry.steps) == 1:
+                self._totals[entry.total] += entry.amount / counted
+                self._entries[index] = entry._replace(amount=entry.amount * interval / counted)
 
     def sample(self, before: Vote, vote: Vote) -> None:
         """Measures the size of a batch between two votes. Each has the mean of its replicas' counters."""
         old = before.commits
         new = vote.commits
         is_next = before.replicas == vote.replicas and old.committed and old.last + 1 == new.first
-        if is_next and old.tokens and new.tokens and new.tokens >= old.tokens and "tokens" not in self.own_count:
+        if not is_next or "tokens" in self.own_count:
+            return
+        if old.tokens and new.tokens and new.tokens >= old.tokens:
             self._sampled_tokens += (new.tokens - old.tokens) * len(vote.replicas)
             self._sampled_batches += _training_steps(new, new.first) * len(vote.replicas)
 

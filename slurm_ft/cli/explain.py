@@ -51,7 +51,7 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
         )
         return
     click.echo(status.headline(whole, now, alive))
-    shown = explain.lines(explained, whole, ledger, alive, describe_job(paths, whole))
+    shown = explain.lines(explained, whole, ledger, alive, describe_job(paths, whole) or "")
     shown += unhealthy_node_lines(ledger.state.unhealthy_nodes, whole.cluster)
     shown += explain.lost_host_lines(ledger.state, run_status.ended is None and not ledger.state.is_mesh)
     if not ledger.state.is_mesh:  # it has no use for most of the options

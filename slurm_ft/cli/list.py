@@ -37,8 +37,8 @@ def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
         return
     if not entries:
         common.print_message(f"there are no runs in `{folder}`")
-        if hint := runs.hint_for_elsewhere():
-            common.print_message(f"hint: {hint}")
+        if elsewhere := runs.hint_for_elsewhere():
+            common.print_message(f"hint: {elsewhere}")
         return
     for line in listing.lines(entries, now, not noheader):
         click.echo(line)

@@ -429,9 +429,9 @@ def describe_queue(status: RunStatus) -> str:
     job = status.queued
     if job is None:
         expects_job = status.ended in (None, EXIT_TRY_AGAIN)
-        return (
-            f"cannot tell whether a job is queued: {status.queue_error}" if status.queue_error and expects_job else ""
-        )
+        if status.queue_error and expects_job:
+            return f"cannot tell whether a job is queued: {status.queue_error}"
+        return ""
     if job.state.state.running:
         return f"job {job.job_id} has its nodes, and has not started the run yet"
     why = "Slurm is cleaning up its last nodes" if job.state.is_ending else explain_pending(job.reason, job.job_id)
@@ -458,8 +458,11 @@ def job_lines(status: RunStatus, limit: int = RECENT_JOBS) -> list[str]:
 
 def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
     """Returns the summary line above the table."""
-    job_id = (status.queued or status).job_id
-    parts = [status.name or "run", job_id and f"job {job_id}", shown_state(status, alive)]
+    parts = [status.name or "run"]
+    job_id = status.queued.job_id if status.queued else status.job_id
+    if job_id:
+        parts.append(f"job {job_id}")
+    parts.append(shown_state(status, alive))
     if status.started is not None:
         jobs = f" in {len(status.jobs)} jobs" if len(status.jobs) > 1 else ""
         parts.append(f"elapsed {text.elapsed(total_elapsed(status, now, alive))}{jobs}")
@@ -467,8 +470,11 @@ def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
     age = status.age(now)
     if status.ended is None and age is not None and age > STALE_SECONDS:
         parts.append(f"no update for {age:.0f} s" if age < 600 else f"no update for {text.elapsed(age)}")
-    parts += [status.stop if status.ended is None else "", status.note]
-    return text.clean("  ".join(filter(None, parts)))
+    if status.stop and status.ended is None:
+        parts.append(status.stop)
+    if status.note:
+        parts.append(status.note)
+    return text.clean("  ".join(parts))
 
 
 def note_lines(status: RunStatus) -> list[str]:

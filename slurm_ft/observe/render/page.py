@@ -169,7 +169,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     changes = participants(ledger)
     rows = bars(data, axis)
     failures = Counter(incident.replica for incident in data.incidents)
-    answers = [health(data, alive, now, describe_job(paths, status))]
+    answers = [health(data, alive, now, describe_job(paths, status) or "")]
     if data.training.has_failed:
         answers += [last_failure(data, alive), failure_cost(data)]
     return {

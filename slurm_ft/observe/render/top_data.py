@@ -165,7 +165,7 @@ class Watch:
         """Updates the job's remaining time or pending reason."""
         self._queried_at = now
         self._queried = with_queue(self.paths, run_status, now)
-        self._queue = status.describe_queue(self._queried) or describe_job(self.paths, self._queried)
+        self._queue = status.describe_queue(self._queried) or describe_job(self.paths, self._queried) or ""
         is_in_job = run_status.started is not None and run_status.ended is None
         if is_in_job and (job := job_of(self.paths, run_status)):
             response = SlurmClient(cluster=cluster_of(os.environ)).job(job)

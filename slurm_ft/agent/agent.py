@@ -23,7 +23,7 @@ from functools import partial
 from typing import cast
 
 from slurm_ft import env
-from slurm_ft.agent import health_check, stacks
+from slurm_ft.agent import health_check
 from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.exit_reports import POSTMORTEM_TIMEOUT, ExitReports
@@ -53,10 +53,8 @@ from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
-from slurm_ft.train.runtime.progress import STACKS_SIGNAL
 from slurm_ft.train.world.pins import check_command
 from slurm_ft.util.aio import Tasks, wait_for
 from slurm_ft.util.files import read_json
@@ -86,8 +84,6 @@ FENCE_AFTER = 1.75
 FENCE_PROBE_TIMEOUT = 0.8
 """Seconds of controller silence before the agent probes the Lighthouse, and the timeout of that probe. Together they
 must be short enough to fence a partitioned node before the controller declares it lost."""
-STACK_DUMP_WAIT = 0.5
-"""Seconds that ranks get to dump their stacks. The signal handler runs immediately, even while the GIL is held."""
 RESTORE_FRACTION = 0.25
 """Fraction of `launch_timeout` after which ranks start although the compile caches are still being restored."""
 
@@ -620,7 +616,8 @@ class Agent:
         if attempt == self._attempt.number:
             self._attempt.report_dying_ranks()
         if hangs and attempt == self._attempt.number:
-            await self._write_stacks()
+            step_of = self._attempt.aggregator.step_of
+            self._link.report(await self._attempt.positions.gather(self._ranks, step_of, self._files))
         await self._cleaner.scan_shared_memory()
         if attempt < self._attempt.number:
             return
@@ -647,25 +644,6 @@ class Agent:
         summary = await self._cleaner.sweep(attempt)
         held = await self._gpu_memory.wait() if attempt > 1 else ""
         return "; ".join(filter(None, (summary, held)))
-
-    async def _write_stacks(self) -> None:
-        """Dumps the stacks of all ranks into their logs, and reports where each rank is."""
-        attempt = self._attempt
-        pids = self._ranks.pids
-        logs = self._ranks.log_by_rank
-        places: dict[int, stacks.Place] = {}
-        for log in logs.values():
-            log.add(STACKS_FOLLOW)  # tells the dumps from the program's own output
-        await stacks.dump_stacks({pid: logs[rank] for rank, pid in pids.items()})
-        for rank in self._socket.ranks():  # the signal would kill a program that runs without the bootstrap
-            self._ranks.interrupt(STACKS_SIGNAL, rank)
-        await asyncio.sleep(STACK_DUMP_WAIT)
-        with contextlib.suppress(TimeoutError):
-            await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
-            paths = {rank: log.path for rank, log in logs.items()}
-            places = await wait_for(self._files.do(partial(stacks.read_places, paths)), POSTMORTEM_TIMEOUT)
-        ranks = [(rank, attempt.aggregator.step_of(rank), *places.get(rank, stacks.Place())) for rank in logs]
-        self._link.report({"type": "positions", "attempt": attempt.number, "ranks": ranks})
 
     async def _exit_if_orphaned(self, silence: float) -> None:
         # The whole job may just have resumed from `scontrol suspend`. Give the controller time to respond.

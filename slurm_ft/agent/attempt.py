@@ -15,6 +15,7 @@ from slurm_ft.agent.exit_reports import ExitReports
 from slurm_ft.agent.finishing import FinishWatch
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.pauses import Pauses
+from slurm_ft.agent.positions import PositionReport
 from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
@@ -79,6 +80,7 @@ class Attempt:
             report=link.report,
             on_change=link.request_heartbeat,
         )
+        self.positions = PositionReport(number, socket, spec.policy.agent_timeout)
         self.startup: StartupWatch | None = None
         self.unreported_exits = 0
         self._has_succeeded = False  # on this node
@@ -164,6 +166,8 @@ class Attempt:
             self._worker_loop.on_packet(cast(rank_packets.WorkerLoop, packet), time.monotonic())
         elif kind == "resume_arguments":
             self.exits.resume_arguments[rank] = str(packet.get("text"))
+        elif kind == "flight_records":
+            self._on_flight_records(rank, cast(rank_packets.FlightRecords, packet))
         elif kind == "crashed":
             self._ranks().crashed(rank, packet["code"], packet["m"])
         elif kind in QUESTIONS:
@@ -177,6 +181,11 @@ class Attempt:
             self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
+
+    def _on_flight_records(self, rank: int, packet: rank_packets.FlightRecords) -> None:
+        self.positions.on_records(rank, packet)
+        if packet["timed_out"]:  # the controller will ask the other nodes for their records too
+            self._link.report({"type": "collective_timeout", "attempt": self.number})
 
     def _on_mesh_worker(self, rank: int, packet: rank_packets.MeshWorker) -> None:
         """Records that a worker has entered or left `as_rank`. The end of its training is reported as `rank_done`."""

@@ -1,9 +1,10 @@
-"""Dumps the stacks of hung ranks into their logs, and reads from there what code each rank runs."""
+"""Dumps the stacks of hung ranks and their DataLoader workers into the ranks' logs, and reads what code they run."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import shutil
 from collections.abc import Mapping
@@ -13,7 +14,11 @@ from typing import NamedTuple
 from slurm_ft.agent.rank_logs import RankLog
 from slurm_ft.core.repeated_failures import WRAPPER
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
+from slurm_ft.train.runtime.frames import LIBRARY
+from slurm_ft.train.runtime.progress import STACKS_SIGNAL
+from slurm_ft.util import procfs
 from slurm_ft.util.files import read_log
+from slurm_ft.util.processes import has_signal_handler, signal_main_thread
 
 PYSPY_TIMEOUT = 3.0
 """Seconds for py-spy to dump all ranks of a node, in parallel."""
@@ -21,8 +26,18 @@ TAIL_BYTES = 1 << 18
 MAIN_THREAD = re.compile(r"^Current thread .*\n((?:  .*\n)+)", re.MULTILINE)
 """The signal goes to the main thread, so that is the current one in faulthandler's output."""
 FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-LIBRARY = re.compile(r"/(site|dist)-packages/|/lib/python[\d.]+/|/slurm_ft/|^<frozen ")
 WAITING = re.compile(r"/torch/(distributed|autograd|nn/parallel|cuda)/|/torchft/")
+
+WAITS_FOR_DATA = re.compile(r'dataloader\.py", line \d+ in _get_data$', re.MULTILINE)
+"""A frame of torch's DataLoader, or of torchdata's, that waits for a worker's batch."""
+WORKER_HEADER = re.compile(r"^Process \d+: DataLoader worker in state (\w)\n", re.MULTILINE)
+"""Like the headers of py-spy, so that the views take it for a part of the dump."""
+WORKER_LOOP = "_worker_loop"
+WORKER_NAME = "pt_data_worker"
+NO_STACK = "without a stack"
+WORKERS_TIMEOUT = 1.0
+WORKER_DUMP_WAIT = 0.25
+"""Seconds for all workers of a rank, and at most for each. They take turns, because they share the rank's log."""
 
 
 class Place(NamedTuple):
@@ -32,9 +47,9 @@ class Place(NamedTuple):
     waits: bool = False
 
 
-def read_places(logs: Mapping[int, Path]) -> dict[int, Place]:
-    """Returns the place of each rank, given its log."""
-    return {rank: place_in(read_log(path, -TAIL_BYTES).rpartition(STACKS_FOLLOW)[2]) for rank, path in logs.items()}
+def read_dumps(logs: Mapping[int, Path]) -> dict[int, str]:
+    """Returns the last dump in the log of each rank."""
+    return {rank: read_log(path, -TAIL_BYTES).rpartition(STACKS_FOLLOW)[2] for rank, path in logs.items()}
 
 
 def place_in(dump: str) -> Place:
@@ -51,6 +66,61 @@ def place_in(dump: str) -> Place:
         code += f" from {PurePath(own[0]).name}:{own[1]}"
     caller = next((frame[0] for frame in frames if "/slurm_ft/" not in frame[0]), file)  # slurm-ft wraps some of torch
     return Place(code, waits=WAITING.search(caller) is not None)
+
+
+def waits_for_data(dump: str) -> bool:
+    """Returns whether a rank waits for the workers of a DataLoader."""
+    return WAITS_FOR_DATA.search(dump) is not None
+
+
+async def dump_workers(rank_pid: int, log: RankLog) -> None:
+    """Appends the stack of each of a rank's DataLoader workers to its log.
+
+    torch names its workers, but torchdata does not. So this includes all descendants that have inherited the handler of
+    STACKS_SIGNAL, and their stacks show whether they are workers.
+    """
+    workers: dict[int, procfs.Stat] = {}
+    for pid in procfs.descendants(rank_pid):
+        stat = procfs.live_stat(pid)
+        if stat is not None and (stat.name == WORKER_NAME or has_signal_handler(pid, STACKS_SIGNAL)):
+            workers[pid] = stat
+    for pid, stat in workers.items():
+        log.add(f"Process {pid}: DataLoader worker in state {stat.state}")
+        # The signal would kill a process without the handler.
+        if has_signal_handler(pid, STACKS_SIGNAL) and not signal_main_thread(pid, STACKS_SIGNAL):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, STACKS_SIGNAL)
+        await asyncio.sleep(min(WORKER_DUMP_WAIT, WORKERS_TIMEOUT / len(workers)))
+
+
+def describe_workers(dump: str) -> str:
+    """Says where the workers in a rank's dump are, as a clause about its DataLoader. Omits the idle ones."""
+    places: dict[str, int] = {}
+    states_and_stacks = WORKER_HEADER.split(dump)[1:]
+    for state, stack in zip(states_and_stacks[::2], states_and_stacks[1::2], strict=True):
+        if (place := _place_of_worker(state, stack)) is not None:
+            places[place] = places.get(place, 0) + 1
+    if not places:
+        return "whose workers are idle" if states_and_stacks else "which has no worker left"
+    # A worker that is stuck outlasts the others. A worker without a stack may just be idle.
+    place = min(places, key=lambda place: (place == NO_STACK, -places[place]))
+    if place == NO_STACK:
+        return "whose workers have written no stacks"
+    return f"with a worker {place}" if places[place] == 1 else f"with {places[place]} workers {place}"
+
+
+def _place_of_worker(state: str, stack: str) -> str | None:
+    """Returns where a worker is, or None if it waits for a task, or is no worker after all."""
+    thread = MAIN_THREAD.search(stack)
+    if thread is None:
+        return {"D": "blocked in the kernel, as by a file system", "T": "stopped by a signal"}.get(state, NO_STACK)
+    frames = FRAME.findall(thread[1])
+    functions = [function for _, _, function in frames]
+    if WORKER_LOOP not in functions:
+        return None
+    called_by_loop = frames[functions.index(WORKER_LOOP) - 1]
+    is_idle = called_by_loop[0].endswith("/multiprocessing/queues.py")
+    return None if is_idle else f"in {place_in(stack).code}"
 
 
 async def dump_stacks(ranks: Mapping[int, RankLog], program: str | None = None) -> None:

@@ -157,8 +157,10 @@ class Dispatcher:
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
+        elif report["type"] == "collective_timeout":
+            self.failures.hang_reports.on_timeout(replica, report["attempt"])
         elif report["type"] == "positions":
-            self.failures.on_positions(peer, report)
+            self.failures.hang_reports.on_positions(peer, report)
         elif report["type"] == "jit":
             self.jit.on_report(peer, report)
         elif report["type"] == "checkpoint":

@@ -56,6 +56,11 @@ class HangLocated(TypedDict):
     log: NotRequired[str]
 
 
+class HangExplained(TypedDict):
+    attempt: int
+    what: str
+
+
 class NetworkTested(TypedDict):
     what: str
     hosts: NotRequired[list[str]]  # those at fault
@@ -189,6 +194,8 @@ class RecordEvent(Protocol):
     def __call__(self, kind: Literal[Kind.RANK_FAILED], replica: int, /, **data: Unpack[RankFailed]) -> None: ...
     @overload
     def __call__(self, kind: Literal[Kind.HANG_LOCATED], replica: int, /, **data: Unpack[HangLocated]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal[Kind.HANG_EXPLAINED], replica: int, /, **data: Unpack[HangExplained]) -> None: ...
     @overload
     def __call__(self, kind: Literal[Kind.NETWORK_TESTED], replica: int, /, **data: Unpack[NetworkTested]) -> None: ...
     @overload

@@ -38,6 +38,7 @@ class Kind(StrEnum):
     PROGRESSED = "progressed"
     RANK_FAILED = "rank_failed"
     HANG_LOCATED = "hang_located"  # where the ranks of a hung attempt were
+    HANG_EXPLAINED = "hang_explained"  # the collective or the DataLoader that a failed attempt has waited for
     NETWORK_TESTED = "network_tested"  # the nodes of a replica were tested in pairs
     RANK_DONE = "rank_done"
     CLEARING = "clearing"

@@ -481,6 +481,7 @@ _ATTEMPT_EVENTS = frozenset(
         Kind.PROGRESSED,
         Kind.RANK_FAILED,
         Kind.HANG_LOCATED,
+        Kind.HANG_EXPLAINED,
         Kind.RANK_DONE,
         Kind.AGENT_CLEARED,
         Kind.COMMIT,

@@ -137,6 +137,8 @@ def revise(before: Replica, after: Replica, event: Event, unhealthy: Collection[
         return _other_rank_failed(known, failure_of(event, launch=False))
     if event.kind is Kind.HANG_LOCATED and known.hung:
         return _hang_located(known, event.data)
+    if event.kind is Kind.HANG_EXPLAINED:
+        return replace(known, explanation=str(event.data["what"]))
     awaits_repair = event.kind is Kind.PARKED and _lost_node(event) in unhealthy
     if _may_follow_node(known) and not awaits_repair:
         return _node_failed(known, before, event)

@@ -75,6 +75,7 @@ class Failure:
         number: Counts the replica's failures in this job.
         link: The node cannot communicate with the others.
         requested: The client of a mesh has asked for the restart.
+        explanation: The verdict of hang_verdict.py, if any.
     """
 
     t: float
@@ -100,6 +101,7 @@ class Failure:
     number: int = 0
     link: bool = False
     requested: bool = False
+    explanation: str = ""
 
     @property
     def is_of_script(self) -> bool:

@@ -33,6 +33,7 @@ from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.transport.framing import FramedConnection, Header, WorkerConnection
 from slurm_ft.mesh.transport.worker_link import WorkerLink, set_link
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
+from slurm_ft.train.runtime import flight_records
 from slurm_ft.util import call_inputs, search_path
 
 INTERRUPT = signal.SIGRTMIN + 6
@@ -182,6 +183,8 @@ class Worker:
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as error:
+            if self._config.get("is_rank"):
+                flight_records.after_error(error)
             self._send_error(header, error)
         else:
             if inspect.iscoroutine(result):

@@ -46,7 +46,7 @@ LOST_PEERS = -2
 NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
 """Events whose message also names the Kubernetes node."""
 ALWAYS_ROUTINE = frozenset({Kind.HOST_PLACED, Kind.RANK_DONE, Kind.QUORUM, Kind.JIT_STARTED, Kind.STEP_LAUNCHED})
-EVIDENCE = frozenset({Kind.RANK_FAILED, Kind.HANG_LOCATED, Kind.STEP_EXITED, Kind.PROGRESSED})
+EVIDENCE = frozenset({Kind.RANK_FAILED, Kind.HANG_LOCATED, Kind.HANG_EXPLAINED, Kind.STEP_EXITED, Kind.PROGRESSED})
 """Events that count only as far as they change an incident, provided that the run's state is known."""
 OF_PROGRAM = frozenset({Kind.PROGRESS, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED})
 """Events that a replica of a Monarch job only passes on."""
@@ -187,7 +187,7 @@ class EventFormatter:
         if known is None or known.number != failure.number:
             gpu = f", GPU {event.data['gpu']}" if event.data.get("gpu") and not failure.refused else ""
             return failure.symptom or story.cause(incident) + gpu
-        if event.kind is Kind.HANG_LOCATED:
+        if event.kind in (Kind.HANG_LOCATED, Kind.HANG_EXPLAINED):
             return "" if self._verbose else str(event.data.get("what"))
         if failure.what != known.what:
             return f"the cause: {story.cause(incident)}"

@@ -271,6 +271,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.PROGRESSED: _progressed,
     Kind.RANK_FAILED: _rank_failed,
     Kind.HANG_LOCATED: lambda data: str(data.get("what", "")),
+    Kind.HANG_EXPLAINED: lambda data: str(data.get("what", "")),
     Kind.LAUNCHER: lambda data: f"{data.get('name', '?')} sets the ranks per node to {data.get('ranks_per_host', '?')}",
     Kind.RANK_DONE: lambda data: f"rank {data.get('rank', '?')} exited with code 0",
     Kind.AGENT_LOST: lambda data: f"the agent on {data.get('host', '?')} is lost: {data.get('what', NO_REASON)}",

@@ -218,6 +218,7 @@ def failure_json(failure: Failure | None) -> dict[str, Any] | None:
         "attempt": failure.attempt,
         "log": failure.log,
         "traceback": failure.traceback,
+        **({"explanation": failure.explanation} if failure.explanation else {}),
     }
 
 

@@ -88,6 +88,7 @@ class Incident:
         needs_job: Whether it was unresolved when its job ended with exit code 75, and still is.
         recovered_in: The ID of the later job in which the replica trained again, if it took one.
         role: In a Monarch job, the name of the replica's mesh.
+        explanation: After a hang or a timeout, what the ranks were waiting for, if that is known.
     """
 
     replica: int
@@ -116,6 +117,7 @@ class Incident:
     needs_job: bool = False
     recovered_in: str = ""
     role: str = ""
+    explanation: str = ""
 
     @property
     def label(self) -> str:
@@ -540,6 +542,7 @@ def _set_cause(incident: Incident, event: Event, replica: Replica, state: RunSta
     failure = replica.failure
     assert failure is not None
     incident.consequence = failure.consequence
+    incident.explanation = with_node_names(failure.explanation, state.nodes)
     is_same_cause = incident.failure is not None and incident.failure.what == failure.what
     incident.failure = failure
     if is_same_cause:

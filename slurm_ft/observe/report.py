@@ -311,7 +311,7 @@ def _training(report: Report, alive: bool | None) -> Training:
 
 def incident_lines(incident: Incident, survivors: bool, has_several: bool = True) -> list[str]:
     """Formats an incident's timeline. With `survivors`, adds what the other replicas committed and lost meanwhile."""
-    details = [story.cause(incident), story.consequence(incident)]
+    details = [story.cause(incident), incident.explanation, story.consequence(incident)]
     if incident.source:
         details.append(f"state from: {incident.source_description}")
     output = [f"  {text.clean(_timeline(incident, has_several))}"]

@@ -92,10 +92,10 @@ def notable_failures(replica: int, ledger: Ledger) -> list[tuple[str, Incident]]
 
 
 def failure_lines(title: str, incident: Incident) -> list[str]:
-    """Returns the cause of a failure, its consequence and the path of its log."""
+    """Returns the cause of a failure, its explanation, its consequence and the path of its log."""
     has_attempt = incident.failure is not None and incident.failure.attempt  # that of a node or a launch has none
     when = f", attempt {incident.attempt}" if has_attempt else ""
-    details = filter(None, (consequence(incident), incident.log and f"log: {incident.log}"))
+    details = filter(None, (incident.explanation, consequence(incident), incident.log and f"log: {incident.log}"))
     return [text.clean(f"{title}: {cause(incident)}{when}"), *(f"  {text.clean(line)}" for line in details)]
 
 
@@ -139,6 +139,7 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "what": incident.what,
         "cause": incident.cause,
         "consequence": incident.consequence,
+        **({"explanation": incident.explanation} if incident.explanation else {}),
         "injected": incident.injected,
         "failed": text.iso(incident.failed),
         "stages": {name: text.rounded(incident.stages[name]) for name in STAGES if name in incident.stages},

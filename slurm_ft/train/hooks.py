@@ -21,9 +21,10 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.spawning import run_in_spawned_children
 from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.replicas.watching import watch_torchft
-from slurm_ft.train.runtime import attachment, automatic, frames, progress
+from slurm_ft.train.runtime import attachment, automatic, flight_records, frames, progress
 from slurm_ft.train.runtime.communication import connections, rendezvous
 from slurm_ft.train.runtime.communication.address import state_address, url_host
 from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use
@@ -34,6 +35,9 @@ from slurm_ft.train.world import wandb_runs
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
 """The adapter for each framework's module."""
+
+DUMPS_STACKS = f"import faulthandler; faulthandler.register({progress.STACKS_SIGNAL}, 2)"
+"""Gives a spawned DataLoader worker the signal handler that a forked one inherits."""
 
 
 def install(channel: progress.Channel) -> None:
@@ -49,7 +53,9 @@ def install(channel: progress.Channel) -> None:
     holdings.watch()
     mpi.watch(channel)
     wandb_runs.watch()
+    run_in_spawned_children(lambda: DUMPS_STACKS)
     progress.COMMANDS["show_stacks"] = _show_stacks
+    progress.COMMANDS["dump_flight_records"] = flight_records.on_request
     progress.COMMANDS["check_activity"] = _report_activity
     _substitute_torchft_classes()
     _adapt_frameworks()

@@ -13,6 +13,7 @@ Common keys: `index` is the position of a node in its replica, `attempt` counts 
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
+from slurm_ft.core.hang_verdict import RankRecords
 from slurm_ft.wire import rank_packets
 
 VERSION = 1
@@ -202,6 +203,15 @@ class Positions(_Report):
     type: Literal["positions"]
     attempt: int
     ranks: Sequence[tuple[int, int | None, str, bool]]
+    records: Sequence[tuple[int, RankRecords]]  # of the ranks that have answered
+    workers: Sequence[tuple[int, str]]  # where the workers are, for the ranks that wait for their DataLoader
+
+
+class CollectiveTimeout(_Report):
+    """A collective of a rank has timed out. The report of its failure follows."""
+
+    type: Literal["collective_timeout"]
+    attempt: int
 
 
 class Cleared(_Report):
@@ -298,7 +308,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Logged | Cleared | Injected | SaveAsked | Saved | CheckpointReport | LauncherStarted
-    | PatchWarning | Unfinished | NonFiniteGradient | JitReport | Positions | BatchDigest
+    | PatchWarning | Unfinished | NonFiniteGradient | JitReport | Positions | BatchDigest | CollectiveTimeout
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -514,7 +524,7 @@ class Clear(_Message):
     type: Literal["clear"]
     attempt: int
     grace: float
-    stacks: bool  # dump their stack traces first
+    stacks: bool  # first dump their stacks and flight records, and report `Positions`
 
 
 class Shutdown(_Message):
@@ -530,6 +540,12 @@ class ShowStacks(TypedDict):
     """Makes a rank that is slow to start write its stacks to its log."""
 
     type: Literal["show_stacks"]
+
+
+class DumpFlightRecords(TypedDict):
+    """Asks a rank of a hung attempt for its `FlightRecords`."""
+
+    type: Literal["dump_flight_records"]
 
 
 class CheckActivity(TypedDict):
@@ -775,6 +791,7 @@ RankCommand = (
     | RankPause
     | RankProceed
     | ShowStacks
+    | DumpFlightRecords
     | CheckActivity
     | RankDie
 )

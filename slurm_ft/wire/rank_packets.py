@@ -7,6 +7,8 @@ computes with. It ignores unknown types. A new packet also needs a line in `Send
 
 from typing import Any, Literal, NotRequired, Protocol, TypedDict, Unpack, overload
 
+from slurm_ft.core.hang_verdict import RankRecords
+
 
 class _Packet(TypedDict):
     m: NotRequired[float]  # when it was sent, by the node's monotonic clock; `Channel.send` adds it
@@ -230,6 +232,14 @@ class Activity(_Packet):
     tcp_bytes: int  # sent and received on the connections that are open now
 
 
+class FlightRecords(_Packet):
+    """The answer to a `DumpFlightRecords`. With `timed_out`, nobody has asked."""
+
+    records: RankRecords
+    timed_out: bool
+    complete: bool  # the dumps are written, and no better summary follows
+
+
 class Confirm(_Packet):
     """Asks the controller to confirm a quorum that lacks a replica."""
 
@@ -377,6 +387,19 @@ which are a stored format: never rename their fields."""
 FROM_RANK_0 = frozenset({"batches", "data_mode", "member_left", "quorum"})
 """The forwarded packets that all ranks of a replica send alike, so that the agent drops those of the other ranks."""
 
+Notice = Literal[
+    "donor",  # asks for a `protocol.RankDonor`
+    "member_left",  # the rank has shut down or dropped all its Managers
+    "weights_saved",  # the program has succeeded, and had saved weights after its last commit
+    "again",  # the next vote retries the work of the failed one
+    "waits",  # the rank is waiting for its peers, until its next packet
+    "wait_ended",
+    "asks",  # repeated while a request to the run's own Lighthouse is pending
+    "defers_signal",  # the rank takes the save signal with a `protocol.WriteJit` if slurm-ft stores a state of its node
+    "sigterm",  # the rank has received SIGTERM, and keeps running until a `protocol.RankDie`
+]
+"""The packets without fields. They share a signature, because mypy limits the number of overloads."""
+
 
 class Send(Protocol):
     """The signatures of `Channel.send`: the `type` of each packet, and its fields. The smallest need no class."""
@@ -415,8 +438,6 @@ class Send(Protocol):
     def __call__(self, kind: Literal["replica_use"], **fields: Unpack[ReplicaUse]) -> None: ...
     @overload
     def __call__(self, kind: Literal["keeper"], **fields: Unpack[KeeperRequest]) -> None: ...
-    @overload  # asks for a `protocol.RankDonor`
-    def __call__(self, kind: Literal["donor"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["progress"], **fields: Unpack[Progress]) -> None: ...
     @overload
@@ -435,24 +456,16 @@ class Send(Protocol):
     def __call__(self, kind: Literal["data_mode"], **fields: Unpack[DataMode]) -> None: ...
     @overload
     def __call__(self, kind: Literal["member"], **fields: Unpack[Member]) -> None: ...
-    @overload  # the rank has shut down or dropped all its Managers
-    def __call__(self, kind: Literal["member_left"]) -> None: ...
-    @overload  # the program has succeeded, and had saved weights after its last commit
-    def __call__(self, kind: Literal["weights_saved"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["quorum"], **fields: Unpack[Quorum]) -> None: ...
     @overload
     def __call__(self, kind: Literal["commit"], **fields: Unpack[Commit]) -> None: ...
     @overload
     def __call__(self, kind: Literal["torchft_error"], **fields: Unpack[TorchftError]) -> None: ...
-    @overload  # the next vote retries the work of the failed one
-    def __call__(self, kind: Literal["again"]) -> None: ...
-    @overload  # the rank is waiting for its peers, until its next packet
-    def __call__(self, kind: Literal["waits"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["activity"], **fields: Unpack[Activity]) -> None: ...
-    @overload  # `asks` is repeated while a request to the run's own Lighthouse is pending
-    def __call__(self, kind: Literal["wait_ended", "asks"]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["flight_records"], **fields: Unpack[FlightRecords]) -> None: ...
     @overload
     def __call__(self, kind: Literal["sync_failed"], **fields: Unpack[SyncFailure]) -> None: ...
     @overload
@@ -465,18 +478,16 @@ class Send(Protocol):
     def __call__(self, kind: Literal["transfer"], **fields: Unpack[Transfer]) -> None: ...
     @overload
     def __call__(self, kind: Literal["can_save"], **fields: Unpack[CanSave]) -> None: ...
-    @overload  # the rank takes the save signal with a `protocol.WriteJit` if slurm-ft stores a state of its node
-    def __call__(self, kind: Literal["defers_signal"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["checkpoint"], **fields: Unpack[Checkpoint]) -> None: ...
     @overload
     def __call__(self, kind: Literal["storage"], **fields: Unpack[Storage]) -> None: ...
     @overload
     def __call__(self, kind: Literal["jit"], **fields: Unpack[Jit]) -> None: ...
-    @overload  # the rank has received SIGTERM, and keeps running until a `protocol.RankDie`
-    def __call__(self, kind: Literal["sigterm"]) -> None: ...
     @overload
     def __call__(self, kind: Literal["can_pause"], **fields: Unpack[CanPause]) -> None: ...
     @overload
     def __call__(self, kind: Literal["paused"], **fields: Unpack[Paused]) -> None: ...
+    @overload
+    def __call__(self, kind: Notice) -> None: ...
     def __call__(self, *args: Any, **kwargs: Any) -> None: ...  # tests need it for `typing.get_overloads`

@@ -17,6 +17,7 @@ PARTS = {
     "rig": "tests/gpus/cuda/test_rig.py",
     "forks": "tests/gpus/cuda/test_forks.py",
     "survivors": "tests/gpus/cuda/test_survivors.py",
+    "hangs": "tests/gpus/cuda/test_hang_verdict.py",
     "titan": "tests/gpus/cuda/test_titan.py",
     "programs": "tests/gpus/cuda/test_programs.py",
     "check": "tests/gpus/cuda/test_training_check.py",

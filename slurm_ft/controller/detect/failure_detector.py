@@ -8,6 +8,7 @@ from typing import Unpack
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.hang_reports import HangReports
 from slurm_ft.controller.detect.links import LinkMonitor
 from slurm_ft.controller.detect.missing_ranks import MissingRanks
 from slurm_ft.controller.detect.quorum_waits import QuorumWaits
@@ -15,10 +16,9 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import nonfinite
 from slurm_ft.core.divergence import DivergenceDetector
-from slurm_ft.core.event_data import FailureDetails, HangLocated, RankFailed, StepExited
+from slurm_ft.core.event_data import FailureDetails, RankFailed, StepExited
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
-from slurm_ft.core.hang_suspects import RankPosition, locate
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, State
@@ -55,7 +55,7 @@ class FailureDetector:
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
         self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
-        self._positions: dict[int, dict[int, list[RankPosition]]] = {}  # of the replicas that hang, by node
+        self.hang_reports = HangReports(paths, supervisor)
         self.votes = FailedVotes()
         self._policy = spec.policy
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
@@ -164,7 +164,7 @@ class FailureDetector:
             if step is not None:
                 details["train_step"] = step
             rank = 0 if replica.ranks == 1 else None  # until the stacks show more
-            self._positions[replica_id] = {}
+            self.hang_reports.on_hang(replica, seconds)
             self._record_failure(replica, rank, message, **details)
 
     def _check_own_errors(self) -> None:
@@ -175,28 +175,6 @@ class FailureDetector:
                 details["train_step"] = step
             what = f"its own error keeps failing the sync steps: {error.text}"
             self._record_failure(state.replicas[number], error.rank, what, **details)
-
-    def on_positions(self, peer: Peer, report: protocol.Positions) -> None:
-        """Names the suspects of a hang, once all nodes of the replica have said where their ranks are."""
-        replica = self._supervisor.state.replicas[peer.replica]
-        by_node = self._positions.get(replica.id)
-        if by_node is None or report["attempt"] != replica.attempt:
-            return
-        by_node[peer.index] = [RankPosition(*item, peer.host) for item in report["ranks"]]
-        if len(by_node) < len(replica.hosts):
-            return
-        del self._positions[replica.id]
-        finding = locate([position for positions in by_node.values() for position in positions])
-        if finding is None:
-            return
-        suspects = finding.suspects if replica.ranks > 1 else [0]
-        hosts = {replica.hosts[rank // replica.ranks_per_host] for rank in suspects}
-        found = HangLocated(attempt=replica.attempt, what=finding.what)
-        if len(hosts) == 1:
-            found["host"] = hosts.pop()
-        if suspects:
-            found |= {"rank": suspects[0], "log": str(self._paths.rank_log(replica.id, replica.attempt, suspects[0]))}
-        self._supervisor.record(Kind.HANG_LOCATED, replica.id, **found)
 
     def _check_missing_ranks(self, now: float) -> None:
         for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._peers.positions, now):

@@ -14,11 +14,9 @@ import tokenize
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
 from typing import Any
 
 from slurm_ft.train.patches.compiler import never_compile
-from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.wrapping import replace, wrap
 
 Substitute = Callable[[Any], "str | None"]
@@ -84,25 +82,6 @@ def show_deleted(substitute: Substitute) -> None:
             if original in functions:
                 functions.add(getattr(os, name))
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _DeletedModules(substitute))
-
-
-def run_in_spawned_children(code: Callable[[], str]) -> None:
-    """Makes each process that multiprocessing spawns run `code()`, before it imports the program."""
-
-    def patch(spawn: ModuleType) -> None:
-        @wrap("pinned_reads", spawn, "get_preparation_data")
-        def get_preparation_data(original: Callable[..., Any], name: str) -> Any:
-            return {**original(name), "slurm_ft": _RunsWhenUnpickled(code())}
-
-    after_import("multiprocessing.spawn", patch)
-
-
-class _RunsWhenUnpickled:
-    def __init__(self, code: str) -> None:
-        self._code = code
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return exec, (self._code, {})
 
 
 def _replace_in_pathlib(key: str, name: str, function: Callable[..., Any]) -> None:

@@ -54,9 +54,13 @@ PATCHES = {
         reason="Observes which files the program opens, renames and removes, and which variables it sets.",
         without="files are not pinned, and a restart may overwrite checkpoints",
     ),
+    "spawned_children": _python(
+        target="multiprocessing.spawn.get_preparation_data",
+        reason="Lets spawned processes, such as DataLoader workers, dump their stacks and read the pinned copies.",
+        without="a hang does not show where such workers are, and a restart reads edited files in them",
+    ),
     "pinned_reads": _python(
-        target="builtins.open, io.open, tokenize._builtin_open, SourceFileLoader.get_code, "
-        "multiprocessing.spawn.get_preparation_data",
+        target="builtins.open, io.open, tokenize._builtin_open, SourceFileLoader.get_code",
         reason="Serves pinned copies. Only in a restart, and not with `--no-pin-files`.",
         without="a restart picks up edits",
     ),

@@ -1,4 +1,4 @@
-"""Reads what another thread of this rank is running. Like hooks.py, this module needs only the standard library."""
+"""Reads what the threads of this rank are running. Like hooks.py, this module needs only the standard library."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from types import FrameType
 
 COLLECTIVES = re.compile(
@@ -19,9 +20,23 @@ COLLECTIVES = re.compile(
 )
 """The code in which a rank waits for others. The rest of torch.distributed computes, as DTensor and checkpoints do."""
 WRAPPERS = re.compile(r"/slurm_ft/(?!native/communicator)|/torch/_ops\.py")
+LIBRARY = re.compile(r"/(site|dist)-packages/|/lib/python[\d.]+/|/slurm_ft/|^<frozen ")
+TORCH_OR_PYTHON = re.compile(r"/torch/|/lib/python[\d.]+/(?!(site|dist)-packages/)|/slurm_ft/train/patches/|^<")
 
 _cpu_seconds: dict[int, float] = {}
 """The CPU time of each thread when it was last seen in a new call, by the ID of its clock."""
+
+
+def place_in_program(calls: Sequence[tuple[str, int]]) -> str | None:
+    """Returns the file and line of the program's innermost call, given the calls of a stack from the innermost.
+
+    If the program is installed as a package, as torchtitan is, returns the innermost call outside torch.
+    """
+    for skipped in (LIBRARY, TORCH_OR_PYTHON):
+        for file, line in calls:
+            if not skipped.search(file):
+                return f"{os.path.basename(file)}:{line}"
+    return None
 
 
 def innermost_frames() -> dict[int, FrameType]:

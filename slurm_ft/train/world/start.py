@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from slurm_ft import env
 from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches.files import run_in_spawned_children
+from slurm_ft.train.patches.spawning import run_in_spawned_children
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world import phase, seeds
 from slurm_ft.train.world.locations import Locations

@@ -29,7 +29,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, rank_logs, rank_socket, slow_start, stacks, unattached
+from slurm_ft.agent import leftovers, network, positions, rank_logs, rank_socket, slow_start, stacks, unattached
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health.isolation import Measurement, Pair
@@ -192,6 +192,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
         (rank_logs.RankLog, DirectLog),
+        (positions.can_answer, lambda pid: False),
         (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),
         (unattached.unattached_processes, lambda root, connected: []),
         (gpus.all_gpus, list),

@@ -53,3 +53,31 @@ def test_hung_or_missing_pyspy_is_tolerated(tmp_path: Path, monkeypatch: pytest.
     assert time.monotonic() - began < 30
     assert not Path(f"/proc/{(tmp_path / 'pid').read_text().strip()}").exists()
     asyncio.run(dump_stacks({1: tmp_path / "a.log"}, str(tmp_path / "no such program")))
+
+
+def worker(state, *frames):
+    header = f"Process 12: DataLoader worker in state {state}\n"
+    stack = "".join(f'  File "{file}", line 3 in {function}\n' for file, function in frames)
+    return header + (f"Current thread 0x01 (most recent call first):\n{stack}" if frames else "")
+
+
+LOOP = "/env/site-packages/torch/utils/data/_utils/worker.py", "_worker_loop"
+IDLE = worker(
+    "S", ("/lib/python3.11/selectors.py", "select"), ("/lib/python3.11/multiprocessing/queues.py", "get"), LOOP
+)
+READS = worker("S", ("/lib/python3.11/socket.py", "recv"), ("/home/me/data.py", "__getitem__"), LOOP)
+
+
+@pytest.mark.parametrize(
+    ("dump", "expected"),
+    [
+        (IDLE + READS + worker("S"), "with a worker in recv (socket.py:3) from data.py:3"),
+        (READS + READS, "with 2 workers in recv (socket.py:3) from data.py:3"),
+        (IDLE + worker("D"), "with a worker blocked in the kernel, as by a file system"),
+        (IDLE + worker("R", ("/home/me/logger.py", "upload")), "whose workers are idle"),
+        (worker("S"), "whose workers have written no stacks"),
+        ("", "which has no worker left"),
+    ],
+)
+def test_workers_that_are_not_idle_are_described(dump, expected):
+    assert stacks.describe_workers(dump) == expected

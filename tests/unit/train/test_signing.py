@@ -35,6 +35,7 @@ READS_OPEN_PORT = re.compile(
 SIGNED = "verified by train/signing.py"
 AUTHENTICATED = "from a connection that requires the key, or the same user"
 FILE = "from a file"
+OWN = "from this process's torch"
 KEPT = "from this rank, a private file, a keeper, or a signed exchange"
 POSITION = "from this rank, a checkpoint, an authenticated donor, or gather_bytes, which verifies it"
 UTILITY = "from an authenticated donor, or a caller in this list"
@@ -65,6 +66,7 @@ REVIEWED = {
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/communication/collectives.py": (3, SIGNED),
     "train/single_replica/jit/exchange.py": (1, SIGNED),
+    "train/runtime/flight_records.py": (1, OWN),
     "train/runtime/communication/step_agreement.py": (2, NO_PICKLE),
     "train/state/codec.py": (1, UTILITY),
     "train/state/data_position.py": (1, KEPT),

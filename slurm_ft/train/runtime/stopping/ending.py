@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import exits
-from slurm_ft.train.runtime import attachment, progress
+from slurm_ft.train.runtime import attachment, flight_records, progress
 from slurm_ft.train.runtime.stopping import nccl_errors
 
 CRASH_GRACE = 3.0
@@ -37,6 +37,7 @@ def report_crash(error: BaseException) -> None:
     attachment.remove_stale_error_file()
     channel = progress.channel()
     if channel is not None and attachment.can_fail_rank():
+        flight_records.after_error(error)
         crashed.emit()
         channel.send("crashed", code=code, grace=TRACEBACK_GRACE if crashed.subscribers else grace)
         channel.flush()

@@ -28,6 +28,7 @@ from slurm_ft.train.events import Publisher
 from slurm_ft.train.notices import log_warning, warn
 from slurm_ft.train.patches import process_groups
 from slurm_ft.train.patches.versions import has_old_torch
+from slurm_ft.train.runtime import flight_records
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MODES_THAT_END_THE_PROCESS = ("1", "3")
@@ -180,6 +181,8 @@ def _end_rank(error: str) -> None:
     _failed.set()
     dumped_at = time.monotonic() + int(_setting("WAIT_TIMEOUT_DUMP_MILSEC") or 15_000) / 1000
     try:
+        if error == "TIMEOUT":  # before the save, which may abort the collectives
+            flight_records.after_timeout()
         failed.emit()
     finally:
         time.sleep(max(0.0, dumped_at - time.monotonic()))

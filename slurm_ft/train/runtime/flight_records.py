@@ -1,0 +1,181 @@
+"""Collects this rank's records of its recent collectives from torch's flight recorder.
+
+torch records them anyway, so nothing here runs until the agent asks, or a collective has timed out. The complete dumps
+go to the attempt's folder. The agent gets a summary in JSON, which core/hang_verdict.py compares with the other ranks'.
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import re
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from slurm_ft import env
+from slurm_ft.train.patches import flight_recorder
+from slurm_ft.train.runtime import frames, progress
+from slurm_ft.util.debug_log import suppress_logged
+
+if TYPE_CHECKING:
+    from slurm_ft.core.hang_verdict import Collective, RankRecords
+
+COLLECT_TIMEOUT = 3.0
+"""The most seconds that a failing rank, or an agent, waits for the records."""
+MAX_COLLECTIVES = 100
+"""The most collectives in a summary, which must fit in a packet."""
+MAY_BE_TIMEOUT = re.compile(r"gloo|nccl|timed out|timeout", re.IGNORECASE)
+VARIABLE_SIZES = re.compile(r"to_?all|^(gather|scatter)|sparse|coalesced")
+"""The operations whose inputs may differ between the ranks."""
+
+Entry = Mapping[str, Any]
+"""One operation in a dump of the flight recorder."""
+
+
+def on_request(command: Mapping[str, Any]) -> None:
+    """Answers the agent's command `dump_flight_records`."""
+    _collect(timed_out=False)
+
+
+def after_timeout() -> None:
+    """Hands the records over unasked, because a rank whose collective has timed out may exit before the agent asks."""
+    collector = threading.Thread(target=_collect, args=(True,), name="slurm-ft flight records", daemon=True)
+    collector.start()
+    collector.join(COLLECT_TIMEOUT)
+
+
+def after_error(error: BaseException) -> None:
+    """Calls `after_timeout` if the program's error follows from a collective that has timed out.
+
+    With gloo, the first rank that times out closes its connections. The others then get the same error as after a
+    peer's crash, and only the time that they have waited tells the two apart.
+    """
+    causes = [cause for cause in _causes(error) if isinstance(cause, RuntimeError)]
+    if not any(MAY_BE_TIMEOUT.search(str(cause)) for cause in causes):
+        return
+    with suppress_logged("the flight records are not kept", Exception):
+        dumps = _read(with_frames=False)
+        if any(_has_waited_long(dump["entries"][-1]) for dump in dumps.values()):
+            after_timeout()
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yields an error, and those during whose handling it was raised."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__context__
+
+
+def _has_waited_long(entry: Entry) -> bool:
+    half_of_timeout: float = entry.get("timeout_ms", 0) / 2000
+    return 0 < half_of_timeout <= _age(entry, time.time_ns())
+
+
+def _age(entry: Entry, now_ns: int) -> float:
+    return float(now_ns - entry["time_created_ns"]) / 1e9
+
+
+def _collect(timed_out: bool) -> None:
+    """Sends a summary, writes the dumps, and sends the summary again with the program's lines.
+
+    The first summary stands if the rest is too slow: torch imports its compiler to resolve the lines, and the file
+    system may be the cause of the hang.
+    """
+    records: RankRecords = {"members": {}, "collectives": []}
+    with suppress_logged("the flight records are incomplete", Exception):
+        dumps = _read(with_frames=False)
+        if dumps:
+            records = summarize(dumps, flight_recorder.group_members(), timed_out)
+            progress.send("flight_records", records=records, timed_out=timed_out, complete=False)
+            if os.environ.get("TORCH_INCLUDE_STACK_TRACE") != "0":
+                dumps = _read(with_frames=True)
+                records = summarize(dumps, flight_recorder.group_members(), timed_out)
+            _write(dumps)
+    progress.send("flight_records", records=records, timed_out=timed_out, complete=True)
+
+
+def _read(with_frames: bool) -> dict[str, dict[str, Any]]:
+    """Returns the dump of each backend that has recorded something."""
+    dumps = {backend: pickle.loads(data) for backend, data in flight_recorder.dump(with_frames).items()}
+    return {backend: dump for backend, dump in dumps.items() if dump.get("entries")}
+
+
+def _write(dumps: Mapping[str, dict[str, Any]]) -> None:
+    """Writes one folder for each backend, because torch's analyzer takes all files of a folder for ranks."""
+    attempt = Path(os.environ[env.RUN], "replicas", os.environ[env.REPLICA], f"attempt_{os.environ[env.ATTEMPT]}")
+    for backend, dump in dumps.items():
+        flight_recorder.add_missing_groups(dump)
+        folder = attempt / "flight_records" / backend
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / f"rank_{os.environ['RANK']}").write_bytes(pickle.dumps(dump))
+
+
+def summarize(dumps: Mapping[str, Mapping[str, Any]], members: Mapping[str, list[int]], timed_out: bool) -> RankRecords:
+    """Returns the few collectives of each group that show how far this rank has come, oldest first.
+
+    Args:
+        dumps: The dump of each backend.
+        members: The ranks of each process group within the replica, by its name. Empty for a group of all ranks.
+        timed_out: Whether the last collective has failed. Before torch 2.16, gloo records that like a success.
+    """
+    now_ns = time.time_ns()
+    collectives: list[Collective] = []
+    for backend, dump in dumps.items():
+        collectives += _collectives(backend, dump["entries"], now_ns)
+    collectives.sort(key=lambda collective: -collective["seconds"])
+    if timed_out and all(collective["finished"] for collective in collectives):
+        collectives[-1]["finished"] = False
+
+    by_group: dict[tuple[str, str, bool], list[Collective]] = {}
+    for collective in collectives:
+        key = collective["backend"], collective["group"], collective["number"] is None
+        by_group.setdefault(key, []).append(collective)
+    chosen: set[int] = set()
+    for group in by_group.values():
+        finished = [collective for collective in group if collective["finished"]]
+        unfinished = [collective for collective in group if not collective["finished"]]
+        chosen.update(map(id, [*finished[-1:], *unfinished[:1], group[-1]]))
+    summary = [collective for collective in collectives if id(collective) in chosen]
+    return {"members": dict(members), "collectives": summary[-MAX_COLLECTIVES:]}
+
+
+def _collectives(backend: str, entries: Sequence[Entry], now_ns: int) -> list[Collective]:
+    """Converts a dump's entries. Those of one coalesced launch have the same numbers, and only the last one ends."""
+    launches: dict[tuple[str, int, int], list[Entry]] = {}
+    for entry in entries:
+        key = entry["process_group"][0], entry["collective_seq_id"], entry["p2p_seq_id"]
+        launches.setdefault(key, []).append(entry)
+    return [_collective(backend, launch[0], launch[-1], now_ns) for launch in launches.values()]
+
+
+def _collective(backend: str, first: Entry, last: Entry, now_ns: int) -> Collective:
+    operation = first["profiling_name"].partition(":")[2]
+    # gloo only retires its entries. NCCL's watchdog also retires those that have timed out.
+    is_retired = last["retired"] and backend != "nccl"
+    calls = [(frame["filename"], frame["line"]) for frame in first.get("frames", ())]
+    return {
+        "backend": backend,
+        "group": first["process_group"][0],
+        "number": None if first["is_p2p"] else first["collective_seq_id"],
+        "operation": operation,
+        "inputs": None if VARIABLE_SIZES.search(operation) else _describe_inputs(first),
+        "place": frames.place_in_program(calls),
+        "finished": last["state"] == "completed" or is_retired,
+        "seconds": _age(first, now_ns),
+    }
+
+
+def _describe_inputs(entry: Entry) -> str | None:
+    """Returns a text such as `64 Float`. It has no shapes, because the backends ignore them."""
+    if not entry["input_sizes"]:
+        return None
+    elements = sum(math.prod(shape) for shape in entry["input_sizes"])
+    return f"{elements} {entry['input_dtypes'][0]}"

@@ -1,0 +1,171 @@
+"""The verdict on a hang, from the ranks' flight records."""
+
+import time
+
+import pytest
+
+from slurm_ft.core.hang_verdict import Evidence, judge
+from slurm_ft.train.runtime import flight_records
+
+HOSTS = ["a", "a", "b", "b"]
+NETWORK = "is stuck although all its {} ranks have entered it, which points to the network or a GPU"
+
+
+def entry(number, operation="all_reduce", group="0", done=False, size=8, age=100, line=1, backend="nccl", p2p=0):
+    """Returns an entry as torch dumps it."""
+    return {
+        "process_group": (group, ""),
+        "collective_seq_id": number,
+        "p2p_seq_id": p2p,
+        "is_p2p": operation.startswith(("send", "recv")),
+        "profiling_name": f"{backend}:{operation}",
+        "input_sizes": [[size]],
+        "input_dtypes": ["Float"],
+        "state": "completed" if done and backend != "gloo" else "scheduled",
+        "retired": done,
+        "time_created_ns": int((time.time() - age) * 1e9),
+        "timeout_ms": 600_000,
+        "frames": [
+            {"filename": "/env/site-packages/torch/distributed/distributed_c10d.py", "line": 9},
+            {"filename": "/home/me/train.py", "line": line},
+        ],
+    }
+
+
+def verdict(*ranks, groups=None, running=range(4), workers=None, timed_out=()):
+    """`ranks` has the entries of each rank, or None if it has not answered."""
+    records = {}
+    for rank, entries in enumerate(ranks):
+        if entries is None:
+            continue
+        dumps = {}
+        for each in entries:
+            dumps.setdefault(each["profiling_name"].partition(":")[0], {"entries": []})["entries"].append(each)
+        members = {"0": [], "1": []} | {name: group for name, group in (groups or {}).items() if rank in group}
+        records[rank] = flight_records.summarize(dumps, members, rank in timed_out)
+    return judge(Evidence(HOSTS, records, running, workers or {}, stuck_after=30))
+
+
+def test_hosts_that_have_run_ahead_wait_in_the_first_missed_collective():
+    ahead = [entry(4, done=True), *(entry(number, line=number) for number in range(5, 300))]
+    expected = "rank 3 on b never entered all_reduce 5, which 3 ranks wait in (train.py:5)"
+    assert verdict(ahead, ahead, ahead, [entry(4, done=True)]) == expected
+
+
+def test_rank_without_any_record_has_entered_nothing():
+    waits = [entry(1)]
+    assert verdict(waits, [], waits, []).startswith("ranks 1,3 on a,b never entered all_reduce 1, which 2 ranks wait")
+
+
+def test_rank_that_only_waits_for_the_culprit_is_not_blamed():
+    everybody = [entry(5)]
+    pair = [entry(4, done=True), entry(9, group="pair", line=2)]
+    found = verdict(everybody, everybody, pair, [entry(4, done=True)], groups={"pair": [2, 3]})
+    assert found == "rank 3 on b never entered all_reduce 5, which 2 ranks wait in (train.py:1)"
+
+
+def test_dead_link_in_a_subgroup_blames_none_of_the_ranks_that_it_delays():
+    everybody = [entry(5)]
+    pair = [entry(4, done=True), entry(9, group="pair", line=2)]
+    found = verdict(everybody, everybody, pair, pair, groups={"pair": [2, 3]})
+    assert found == f"all_reduce 9 (train.py:2) {NETWORK.format(2)}"
+
+
+def test_stuck_gpu_whose_host_has_stopped_earlier_is_no_skipped_collective():
+    ahead = [entry(5), entry(6), entry(1, group="1")]
+    assert verdict(ahead, ahead, [entry(5)], ahead) == f"all_reduce 5 (train.py:1) {NETWORK.format(4)}"
+
+
+def test_ranks_that_have_finished_a_stuck_collective_have_entered_it():
+    further = [entry(5, done=True), entry(6, done=True), entry(7)]
+    assert verdict(further, further, further, [entry(5), entry(6), entry(7)]).startswith("all_reduce 5 (train.py:1) is")
+
+
+def test_groups_in_another_order_do_not_point_to_the_network():
+    usual = [entry(5), entry(2, group="1", line=2, age=99)]
+    swapped = [entry(2, group="1", line=2), entry(5, age=99)]
+    expected = "rank 3 on b entered all_reduce 2 (train.py:2) before all_reduce 5, which 3 ranks wait in (train.py:1)"
+    assert verdict(usual, usual, usual, swapped) == expected
+
+
+def test_receive_without_a_sender_does_not_point_to_the_network():
+    receives = [entry(4, "recv 3<-0", p2p=1, line=2, age=101), entry(5, p2p=1)]
+    expected = "rank 3 on b entered recv 3<-0 (train.py:2) before all_reduce 5, which 4 ranks wait in (train.py:1)"
+    assert verdict([entry(5)], [entry(5)], [entry(5)], receives) == expected
+
+
+def test_parts_of_a_coalesced_launch_end_with_it():
+    batch = [entry(4, "send 3->0", p2p=1, age=102), entry(4, "coalesced", p2p=1, done=True, age=101)]
+    assert verdict([entry(5)], [entry(5)], [entry(5)], [*batch, entry(5, p2p=1)]).endswith(NETWORK.format(4))
+
+
+@pytest.mark.parametrize(("is_last", "ending"), [(True, "of another group (train.py:2)"), (False, "in (train.py:1)")])
+def test_operation_between_replicas_counts_only_as_the_last_record(is_last, ending):
+    late = [entry(4, done=True), entry(7, group="torchft_quorum_1", line=2, age=99 if is_last else 200)]
+    assert verdict([entry(5)], [entry(5)], [entry(5)], late).endswith(ending)
+
+
+def test_backends_of_one_group_count_separately():
+    waits = [entry(2, backend="gloo"), entry(50, done=True, age=200)]
+    found = verdict(waits, waits, waits, [entry(50, done=True)])
+    assert found.startswith("rank 3 on b never entered all_reduce 2")
+
+
+def test_mismatch_names_the_smaller_party():
+    usual = [entry(5)]
+    assert verdict([entry(5, size=9, line=2)], usual, usual, usual) == (
+        "collective 5 does not match: rank 0 on a called all_reduce on 9 Float (train.py:2), "
+        "but ranks 1-3 called all_reduce on 8 Float (train.py:1)"
+    )
+
+
+@pytest.mark.parametrize("operation", ["all_to_all", "alltoall_base", "scatter", "gather"])
+def test_sizes_that_may_differ_are_no_mismatch(operation):
+    assert verdict(*([entry(5, operation, size=rank)] for rank in range(4))).endswith(NETWORK.format(4))
+
+
+def test_busy_replica_gets_no_verdict():
+    assert verdict([entry(5, age=1)], [entry(6, age=1)], [entry(4, done=True)], [entry(5, age=2)]) is None
+
+
+def test_rank_that_has_only_just_entered_does_not_point_to_the_network():
+    assert verdict([entry(5)], [entry(5)], [entry(5)], [entry(5, age=1)]) is None
+
+
+def test_ranks_without_an_answer_are_named():
+    found = verdict([entry(5)], [entry(5)], None, None, running=[0, 1, 2])
+    assert found == "2 ranks wait in all_reduce 5 (train.py:1); rank 3 on b had exited; rank 2 on b did not answer"
+
+
+def test_program_without_records_gets_no_verdict():
+    assert verdict([], [], [], None) is None
+
+
+def test_failed_gloo_collective_is_not_taken_for_finished():
+    failed = [entry(4, backend="gloo", done=True, age=101), entry(5, backend="gloo", done=True)]
+    found = verdict(failed, failed, failed, failed[:1], timed_out=[0, 1, 2])
+    assert found == "rank 3 on b never entered all_reduce 5, which 3 ranks wait in (train.py:1)"
+
+
+def test_workers_are_named_without_any_collective():
+    found = verdict([], [], [], [], workers={3: "with a worker in read (data.py:3)", 1: "whose workers are idle"})
+    assert found == "rank 1 on a waits for its DataLoader, whose workers are idle; the same wait holds up rank 3 on b"
+
+
+@pytest.mark.parametrize(
+    ("message", "age", "collects"),
+    [
+        ("[gloo/transport] Timed out waiting 600000ms for recv operation", 600, True),
+        ("[gloo/transport] Connection closed by peer", 590, True),
+        ("[gloo/transport] Connection closed by peer", 5, False),
+        ("shapes cannot be multiplied", 600, False),
+    ],
+)
+def test_only_a_timeout_makes_a_failing_rank_hand_over_its_records(monkeypatch, message, age, collects):
+    calls = []
+    monkeypatch.setattr(flight_records, "_read", lambda with_frames: {"gloo": {"entries": [entry(1, age=age)]}})
+    monkeypatch.setattr(flight_records, "after_timeout", lambda: calls.append(message))
+    error = SystemExit(1)
+    error.__context__ = RuntimeError(message)
+    flight_records.after_error(error)
+    assert bool(calls) is collects

@@ -95,7 +95,8 @@ def test_partial_write_is_completed_later(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, resource.RLIM_INFINITY))
 
     path = tmp_path / "events.jsonl"
-    subprocess.run([sys.executable, "-c", LIMITED, path], preexec_fn=small_files, check=True, timeout=20)
+    command = [sys.executable, "-B", "-c", LIMITED, path]  # the limit would truncate new bytecode files
+    subprocess.run(command, preexec_fn=small_files, check=True, timeout=20)
     assert [event.data["number"] for event in read(path)] == list(range(40))
 
 

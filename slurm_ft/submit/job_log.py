@@ -64,11 +64,23 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, ou
     launcher, their output goes to stderr.
     """
     has_launcher = output in ("plain", "labeled")
-    default = "0" if has_launcher else "" if output == "none" else "0/0"
+    if has_launcher:
+        default = "0"
+    elif output == "none":
+        default = ""
+    else:
+        default = "0/0"
     events = sys.stderr.fileno()
     stdout = sys.stdout or sys.stderr  # None if the caller has closed it
     ranks = events if rank and not has_launcher else stdout.fileno()
-    settings = LogSettings(rank or default, not rank, output != "plain", verbose, _file_of(ranks), _file_of(events))
+    settings = LogSettings(
+        ranks=rank or default,
+        may_switch=not rank,
+        labels=output != "plain",
+        verbose=verbose,
+        output_file=_file_of(ranks),
+        events_file=_file_of(events),
+    )
     position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else OutputPosition()
     # Use separate descriptors, so that a thread stuck in a write does not hold the lock of sys.stderr.
     with _JobLog(paths, settings, position, os.dup(ranks), os.dup(events), is_failover=False).streaming():
@@ -144,7 +156,10 @@ class _JobLog:
 
     @contextlib.contextmanager
     def streaming(self) -> Iterator[None]:
-        workers = [self._copy_events, self._refresh_cache, *([self._copy_output] if self._settings.ranks else [])]
+        """Copies in background threads during the block, and gives them FLUSH_TIMEOUT to catch up after it."""
+        workers = [self._copy_events, self._refresh_cache]
+        if self._settings.ranks:
+            workers.append(self._copy_output)
         threads = [threading.Thread(target=self._retry, args=(work,), name="job log", daemon=True) for work in workers]
         for thread in threads:
             thread.start()
@@ -167,13 +182,16 @@ class _JobLog:
             self._events.write(f"\nslurm-ft: the output here is incomplete: see `slurm-ft logs {self._paths.root}`\n")
 
     def _retry(self, work: Callable[[], None]) -> None:
+        """Runs `work`, and again after each OSError, until it ends or this head stops or is replaced."""
         while True:
-            with contextlib.suppress(OSError):
-                with contextlib.suppress(_Replaced):
-                    work()
+            try:
+                work()
                 return
-            if self._stopped.wait(POLL_INTERVAL):
+            except _Replaced:
                 return
+            except OSError:
+                if self._stopped.wait(POLL_INTERVAL):
+                    return
 
     def _pause(self, seconds: float = 0.0) -> None:
         """Waits for the next poll. Raises _Replaced."""
@@ -215,16 +233,20 @@ class _JobLog:
     def _write(self, line: bytes) -> None:
         with contextlib.suppress(OSError):
             while line:
-                line = line[os.write(self._output.fileno(), line) :]
+                written = os.write(self._output.fileno(), line)
+                line = line[written:]
 
     def _has_own_session(self) -> bool:
         """Returns False until this head has the lease. Until then the run folder may belong to another job."""
-        if not self._session and (session := session_id(self._paths.root)) != self._earlier_session:
-            self._session = session
+        if not self._session:
+            session = session_id(self._paths.root)
+            if session != self._earlier_session:
+                self._session = session
         return bool(self._session)
 
     def _record(self) -> None:
-        if not (self._settings.output_file and self._settings.events_file):
+        """Writes down how far the output is copied, if a later head could open the log's files."""
+        if not self._settings.output_file or not self._settings.events_file:
             return
         record = {
             "session": self._session,
@@ -243,11 +265,14 @@ class _JobLog:
             state = read_json(self._paths.state)
         except RunFolderError:
             return
-        rows = status.from_state(state).replicas if state.get("session") == self._session else ()
+        if state.get("session") != self._session:
+            return
+        rows = status.from_state(state).replicas
         replica, slash, rank = self._settings.ranks.partition("/")
         is_out = any(row.id == int(replica) and row.state in (State.FAILED, State.PARKED) for row in rows)
-        successor = next((row.id for row in rows if row.state in (State.TRAINING, State.RUNNING)), None)
-        if is_out and successor is not None:
+        training = [row.id for row in rows if row.state in (State.TRAINING, State.RUNNING)]
+        if is_out and training:
+            successor = training[0]
             ranks = f"{successor}{slash}{rank}"
             self._select(replace(self._settings, ranks=ranks), end_of_output(self._paths, LogTarget.parse(ranks)))
             self._write(f"slurm-ft: replica {replica} is down; the output of replica {successor} follows\n".encode())

@@ -37,13 +37,16 @@ def adopt(root: str, spec: RunSpec, environ: Mapping[str, str], dry_run: bool = 
         submitted = RunPaths(reached[0].root).submitted
         other = RunPaths(f"{reached[0].root}.{len(reached) + 1}")
     with contextlib.suppress(OSError, SlurmFTError):
-        previous = previous_spec(other) if submitted.exists() and not own.spec.exists() else None
+        if not submitted.exists() or own.spec.exists():
+            return root, ""
+        previous = previous_spec(other)
         if previous is None:
             return root, ""
         if other.adopted.exists():
             is_same = read_json(other.adopted).get("as") == str(own.root)
         else:
-            is_same = previous.replica.command == spec.replica.command and (is_in_home or _has_run_here(other, spec))
+            has_same_command = previous.replica.command == spec.replica.command
+            is_same = has_same_command and (is_in_home or _has_run_here(other, spec))
         if not is_same:
             found = f"an earlier release of `slurm-ft submit` would have used {other.root}"
             return root, f"this is a new run in {own.root}, but {found}; to continue that run, pass it to --run-dir"
@@ -54,7 +57,10 @@ def adopt(root: str, spec: RunSpec, environ: Mapping[str, str], dry_run: bool = 
 
 
 def _has_run_here(paths: RunPaths, spec: RunSpec) -> bool:
-    """The only trace of a run's working directory is that its ranks have looked up the command's words as files."""
+    """Returns whether the run in `paths` had the current working directory.
+
+    The only trace of that directory is that its ranks have looked up the command's words as files.
+    """
     looked_up = Pins({env.PINNED: str(paths.pinned), env.REPLICA: "", env.ATTEMPT: ""}, "command").earlier_reads()
     relative = (word for word in spec.replica.command if not word.startswith(("/", "..")))
     return any(os.path.abspath(word) in looked_up for word in relative)

@@ -45,7 +45,10 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
         print(summary, file=sys.stderr, flush=True)
     if code == EXIT_TRY_AGAIN and not paths.again.exists():  # a replacement head may have requeued the job
         code = _requeue_or_end(paths, spec, JobPaths(folder, job_id=job_id, task_id=0))
-    if code != EXIT_TRY_AGAIN and not (code > 128 and _is_job_ending(job_id)):
+    if code == EXIT_TRY_AGAIN:
+        return code
+    is_ended_by_slurm = code > 128 and _is_job_ending(job_id)
+    if not is_ended_by_slurm:
         write_missing_results(folder, job_id, spec, summary)
     return code
 
@@ -86,7 +89,8 @@ def _claim_same_call(paths: RunPaths, first_task: JobPaths, is_preemption: bool)
 def _is_job_ending(job_id: str) -> bool:
     """Returns whether Slurm is already cancelling or requeueing the job."""
     view = SlurmClient().job(job_id)
-    return not (isinstance(view, JobView) and view.state.state.running)
+    is_running = isinstance(view, JobView) and view.state.state.running
+    return not is_running
 
 
 def _warning(events: Iterator[Event]) -> _Warning | None:

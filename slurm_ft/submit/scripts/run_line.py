@@ -48,14 +48,20 @@ def first_run_line(text: str) -> RunLine | None:
 
 
 def as_run_line(command: Command) -> RunLine | None:
-    for index in range(2, len(command.words)):
-        args = command.words[index:]
-        if command.words[index - 1] == "run" and _NAME.search(command.words[index - 2]) and "--" in args:
-            return RunLine(command, args[: args.index("--")], args[args.index("--") + 1 :])
+    """Splits a command of the form `slurm-ft run OPTIONS -- PROGRAM`. Returns None for any other."""
+    words = command.words
+    for index in range(2, len(words)):
+        follows_run = words[index - 1] == "run" and _NAME.search(words[index - 2])
+        args = words[index:]
+        if follows_run and "--" in args:
+            dashes = args.index("--")
+            return RunLine(command, options=args[:dashes], program=args[dashes + 1 :])
     return None
 
 
 def has_alternatives(text: str) -> bool:
     """Returns whether the script may take another `slurm-ft run` in place of its first."""
     commands = run_commands(text)
-    return len(commands) > 1 and (commands[0].conditional or commands[0].after_operator)
+    if len(commands) < 2:
+        return False
+    return commands[0].conditional or commands[0].after_operator

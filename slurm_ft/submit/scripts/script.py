@@ -61,23 +61,28 @@ def find(command: Sequence[str]) -> Script | None:
     A job script has `#SBATCH` or `# SLURM_FT` lines, or is a shell script that calls `slurm-ft run`. Raises UsageError
     if sbatch would reject its file format.
     """
-    path = Path(command[0]) if command else None
-    if path is None or not path.is_file():
+    if not command:
+        return None
+    path = Path(command[0])
+    if not path.is_file():
         return None
     with path.open("rb") as file:
         content = file.read(1 << 20)
-        content += file.read(MAX_SCRIPT_BYTES) if content.startswith(b"#!") else b""
+        if content.startswith(b"#!"):
+            content += file.read(MAX_SCRIPT_BYTES)
     encoding, _ = detect_encoding(content)
     text = content.decode(encoding, errors="replace")
     if not content:
         raise UsageError(f"{path} is empty", "pass an sbatch script or a training command")
-    if ("\0" in text and not text.startswith("#!")) or not _is_job_script(text.replace("\r", "\n")):
+    is_binary = "\0" in text and not text.startswith("#!")
+    if is_binary or not _is_job_script(text.replace("\r", "\n")):
         return None
     _check_file_format(content, path)
     return parse(text, path)
 
 
 def is_shell_script(text: str) -> bool:
+    """Returns whether the text's `#!` line names a shell, or is missing."""
     first, _, _ = text.lstrip().partition("\n")
     return not first.startswith("#!") or any(PurePath(arg).name in SHELLS for arg in first[2:].split())
 
@@ -133,8 +138,10 @@ def parse(text: str, path: Path) -> Script:
                 run_args += directive
             elif line.startswith(sbatch_lines.PREFIX):
                 args = sbatch_lines.split_line(line[len(sbatch_lines.PREFIX) :])
-                components += sbatch_lines.begins_component(args)
-                sbatch_args += args if components == 1 else []
+                if sbatch_lines.begins_component(args):
+                    components += 1
+                if components == 1:
+                    sbatch_args += args
                 _check_dashes(args)
         except ValueError as error:
             hint = "use matching straight quotes" if "quot" in str(error) else "see `slurm-ft docs jobs`"

@@ -181,6 +181,7 @@ def substitutions(text: str) -> Iterator[str]:
 
 
 def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
+    """Yields the named children of a node, each with its place in the script."""
     children = [child for child in node.children if child.type != "comment"]
     types = ["", *(child.type for child in children), ""]
     # tree-sitter attaches the redirections of `a && b <file` to the whole list.
@@ -189,16 +190,18 @@ def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
     for index, child in enumerate(children):
         if not child.is_named:
             continue
+        before = types[index]
+        after = types[index + 2]
         inherits_input = place.has_input and child.end_byte == end
         yield (
             child,
             _Place(
                 conditional=place.conditional or node.type in _BRANCHES,
-                after_operator=place.after_operator or types[index] in ("&&", "||"),
+                after_operator=place.after_operator or before in ("&&", "||"),
                 in_loop=place.in_loop or node.type in _LOOPS,
                 in_subshell=place.in_subshell or node.type in _SUBSHELLS,
-                background=place.background or types[index + 2] == "&",
-                has_input=inherits_input or is_redirected or types[index] in ("|", "|&"),
+                background=place.background or after == "&",
+                has_input=inherits_input or is_redirected or before in ("|", "|&"),
                 last=node.type == "program" and index == len(children) - 1,
             ),
         )
@@ -210,9 +213,11 @@ def _text(node: Node) -> str:
 
 def _assign(node: Node, variables: _Variables) -> _Variables:
     name = _text(node.children[0])
-    value = node.child_by_field_name("value")
-    previous = variables.get(name, "") if node.children[1].type == "+=" else ""
-    return variables.assigned(name, (previous + (_value(value, variables) if value else ""))[:MAX_VALUE_LENGTH])
+    value_node = node.child_by_field_name("value")
+    value = _value(value_node, variables) if value_node else ""
+    if node.children[1].type == "+=":
+        value = variables.get(name, "") + value
+    return variables.assigned(name, value[:MAX_VALUE_LENGTH])
 
 
 def _value(node: Node, variables: Mapping[str, str]) -> str:
@@ -231,9 +236,11 @@ def _value(node: Node, variables: Mapping[str, str]) -> str:
             # Inside a string, tree-sitter counts leading whitespace as part of the expansion.
             if match.end() != len(text):
                 return UNKNOWN
-            return text[: match.start()] + variables.get(match[1] or match[2], (match[3] or match[0]).strip("\"'"))
+            name = match[1] or match[2]
+            if_unset = match[3] or match[0]  # the default in `${NAME:-default}`, or else the text as it is
+            return text[: match.start()] + variables.get(name, if_unset.strip("\"'"))
         case "expansion" | "command_substitution" | "arithmetic_expansion" | "process_substitution":
-            return " " * text[:1].isspace() + UNKNOWN
+            return f" {UNKNOWN}" if text[:1].isspace() else UNKNOWN
     return re.sub(r"\\(.)", r"\1", text)
 
 
@@ -253,19 +260,27 @@ def _string_value(node: Node, variables: Mapping[str, str]) -> str:
 
 
 def _fields(node: Node, variables: Mapping[str, str]) -> list[str]:
+    """Returns the arguments to which a word expands."""
     text = _text(node)
     value = _value(node, variables)
-    return [value] if re.search("[\"'\\\\]", text) and "[@]" not in text else value.split()
+    is_quoted = re.search("[\"'\\\\]", text) is not None
+    is_whole_array = "[@]" in text
+    return [value] if is_quoted and not is_whole_array else value.split()
 
 
 def _reads_input(redirects: list[Node]) -> bool:
     return any(re.match(r"0?<(?!\s*/dev/null|&-)", _text(item)) for item in redirects)
 
 
+def _is_prefix(word: str) -> bool:
+    is_assignment = re.match(r"\w+=", word) is not None
+    return is_assignment or word in _PREFIXES
+
+
 def _command(node: Node, place: _Place, source: bytes, variables: Mapping[str, str]) -> Command | None:
     words = [*node.children_by_field_name("name"), *node.children_by_field_name("argument")]
     prefixes = []
-    while len(words) > 1 and (_text(words[0]) in _PREFIXES or re.match(r"\w+=", _text(words[0]))):
+    while len(words) > 1 and _is_prefix(_text(words[0])):
         if _text(words[1]).startswith("-"):
             break
         prefixes.append(_text(words.pop(0)))

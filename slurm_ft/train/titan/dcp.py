@@ -116,7 +116,8 @@ class Checkpointer(CheckpointManagerBase):
     def dcp_load(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
         folder = Path(checkpoint_id)
         if is_save(folder):
-            self.loaded_stamp = initial_load.load(self._trainer, folder, state_dict.keys(), self.is_loading)
+            saved = initial_load.load(self._trainer, folder, state_dict.keys(), self.is_loading)
+            self.loaded_stamp = "" if saved is None else saved.to_json()
         else:
             self._load_distributed(state_dict, checkpoint_id, from_hf, from_quantized)
         self.loaded_path = checkpoint_id

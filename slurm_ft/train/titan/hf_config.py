@@ -64,6 +64,7 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
 
 
 def _llama(settings: Settings, seq_len: int) -> Any:
+    """Returns the config of a Llama with these settings. Raises KeyError or ValueError if there is none."""
     if settings["model_type"] != "llama":
         raise ValueError(f"its model_type is {settings['model_type']}, not llama")
     dim = settings["hidden_size"]
@@ -85,7 +86,14 @@ def _llama(settings: Settings, seq_len: int) -> Any:
         n_layers=settings["num_hidden_layers"],
         hidden_dim=settings["intermediate_size"],
     )
+    _set_outer_layers(config, settings)
+    return config
+
+
+def _set_outer_layers(config: Any, settings: Settings) -> None:
+    """Sets what `llama_config` leaves as in llama3_8b: the embedding, the norms, the output layer and the loss."""
     model = upstream.model_config(config)
+    dim = settings["hidden_size"]
     model.dim = model.tok_embeddings.embedding_dim = model.norm.normalized_shape = model.lm_head.in_features = dim
     model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = settings["vocab_size"]
     model.enable_weight_tying = settings.get("tie_word_embeddings", False)
@@ -93,13 +101,14 @@ def _llama(settings: Settings, seq_len: int) -> Any:
     for layer in model.layers:
         layer.attention_norm.eps = layer.ffn_norm.eps = model.norm.eps
     config.loss.loss_fn.global_vocab_size = model.vocab_size
-    return config
 
 
 def _with_flat_rope(settings: Settings) -> Settings:
     """Replaces the `rope_parameters` of transformers 5 by the keys that all versions read."""
     settings = dict(settings)
-    if rope := dict(settings.pop("rope_parameters", None) or {}):
+    parameters = settings.pop("rope_parameters", None)
+    if parameters:
+        rope = dict(parameters)
         settings["rope_theta"] = rope.pop("rope_theta", settings.get("rope_theta", 10000.0))
         settings["rope_scaling"] = None if rope.get("rope_type", "default") == "default" else rope
     return settings

@@ -13,14 +13,15 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import stamp
+from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.titan import saves
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.save_reader import OUTER_MOMENTUM, OpenedSave
 from slurm_ft.train.titan.verification import parameter_names
 
 
-def load(trainer: TitanReplica, folder: Path, parts: Collection[str], is_wanted: Callable[[str], bool]) -> str:
-    """Loads the wanted weights, and torchtitan's other states that `parts` names. Returns the stamp to verify."""
+def load(trainer: TitanReplica, folder: Path, parts: Collection[str], is_wanted: Callable[[str], bool]) -> Stamp | None:
+    """Loads the wanted weights, and torchtitan's other states that `parts` names. Returns any stamp to verify."""
     with contextlib.ExitStack() as stack:
         save = OpenedSave(folder, stack)
         first = save.files[0]
@@ -36,9 +37,12 @@ def load(trainer: TitanReplica, folder: Path, parts: Collection[str], is_wanted:
             trainer.dataloader.load_token_count(first.state["user"].get("data", {}))
         if "dataloader" in parts:
             _load_position(trainer, save)
-    saved = first.state.get(stamp.KEY) and stamp.Stamp.from_json(first.state[stamp.KEY], str(folder))
+    text = first.state.get(stamp.KEY)
+    saved = Stamp.from_json(text, str(folder)) if text else None
+    if saved is None:
+        return None
     # Its fingerprints are of the writer's own weights, and reading has compared the files' checksums instead.
-    return dataclasses.replace(saved, tensors={}).to_json() if saved else ""
+    return dataclasses.replace(saved, tensors={})
 
 
 def _load_optimizers(trainer: TitanReplica, save: OpenedSave) -> None:

@@ -26,7 +26,7 @@ MAX_MISMATCHES = 3
 
 
 class Replay:
-    """All ranks of the replica call each method together, and get the same results.
+    """Schedules the checks. All ranks of the replica call each method together, and get the same results.
 
     Attributes:
         steps: How many steps are checked after a start or a load. 0 if the config has no replayer.
@@ -71,7 +71,10 @@ class Replay:
 
     @contextlib.contextmanager
     def _setting_gradients_aside(self) -> Iterator[None]:
-        """The replayer zeroes the gradients, which with `--constant-batch` may hold earlier micro-batches."""
+        """Removes the gradients during the block, and adds them back after it.
+
+        The replayer zeroes the gradients, which with `--constant-batch` may hold earlier micro-batches.
+        """
         parameters = parameters_of(self._trainer.optimizers)
         earlier = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
         for parameter in earlier:

@@ -37,8 +37,11 @@ class TitanState(TrainingState):
         super().__init__(parts, optimizers, extra={"schedules": schedules, "train": counters})
 
     def state_dict(self) -> State:
-        """Returns this rank's live shards, without a collective. It copies only the buffers and the modules' other
-        state, which a forward pass may change while a peer reads them."""
+        """Returns this rank's live shards, without a collective.
+
+        It copies only the buffers and the modules' other state, because a forward pass may change those while a peer
+        reads them.
+        """
         model = self.weights()
         for part, weights in zip(self.modules, model, strict=True):
             weights.update({name: weights[name].clone() for name in module_buffers(part)})

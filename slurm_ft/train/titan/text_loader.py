@@ -64,6 +64,7 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         self._order = torch.empty(0, dtype=torch.long)
 
     def _window(self, sample: int) -> int:
+        """Returns the window of a sample. Samples are counted over all ranks and epochs."""
         epoch, index = divmod(sample, len(self._inputs))
         if epoch != self._epoch:
             self._epoch = epoch
@@ -91,9 +92,10 @@ def _texts(path: Path) -> Iterator[str]:
     files = sorted(path.iterdir()) if path.is_dir() else [path]
     for file in files:
         kind = file.suffix.lower()
+        is_json_data = kind == ".json" and not file.name.startswith("tokenizer")
         if kind == ".txt":
             yield read_text_file(file)
-        elif kind == ".jsonl" or (kind == ".json" and not file.name.startswith("tokenizer")):
+        elif kind == ".jsonl" or is_json_data:
             yield from (json.loads(line)["text"] for line in read_text_file(file).split("\n") if line.strip())
 
 

@@ -15,18 +15,19 @@ from typing import Any, Literal, Self
 from slurm_ft import env
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.errors import EXIT_TRY_AGAIN, SpecError, UsageError
+from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
 from slurm_ft.head.requeue import is_requeued
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.local.launcher import hosts as local_hosts
-from slurm_ft.launch.node_assignment import assign
+from slurm_ft.launch.node_assignment import NodeAssignment, assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
 from slurm_ft.mesh.actors.actor_runtime import ActorRuntime
 from slurm_ft.mesh.actors.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
 from slurm_ft.mesh.actors.run_files import RunFiles
+from slurm_ft.mesh.arguments import validate_options, validate_parts, validate_shape, validate_types
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.runtime import Runtime, get_loop, outcome_of
@@ -40,6 +41,7 @@ from slurm_ft.mesh.training.training_runtime import TrainingRuntime
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings.config import Settings
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.util import search_path, secrets
@@ -109,6 +111,21 @@ class Allocation:
         return self.surroundings
 
     @property
+    def _job_environ(self) -> Mapping[str, str]:
+        """The variables of the Slurm job, or those of this process in a local allocation."""
+        return self.environ or os.environ
+
+    @property
+    def _is_in_own_script(self) -> bool:
+        """Whether this is the job of the user's own batch script, and not one that a `Cluster` has submitted."""
+        return bool(self.environ) and not self.runs
+
+    @property
+    def _is_launched(self) -> bool:
+        """Whether this process runs in a Slurm job that `Cluster.launch` has submitted."""
+        return bool(self.environ and self.runs) and not self.is_remote
+
+    @property
     def _is_local(self) -> bool:
         return backend_of(self.kind).is_one_machine
 
@@ -161,7 +178,7 @@ class Allocation:
         """Returns the launcher that starts job steps on these nodes."""
         if self._is_local:
             return LocalLauncher()
-        job = site_allocation(self.environ or os.environ)
+        job = site_allocation(self._job_environ)
         return SrunLauncher(job, environ=self.environ if self.is_remote else None)
 
     def split(self, *, spares: int = 0, **nodes: int) -> dict[str, Allocation]:
@@ -181,7 +198,7 @@ class Allocation:
             UsageError: The parts do not fit, or the allocation has running meshes or unreleased parts.
         """
         self._check_open()
-        _validate_parts(nodes, spares, len(self.hosts))
+        validate_parts(nodes, spares, len(self.hosts))
         if not all(runtime.stopped for runtime in self._meshes):
             raise UsageError("a mesh is running on this allocation", "split it first, or stop the mesh")
         leftover = self.hosts[sum(nodes.values()) :]
@@ -210,15 +227,19 @@ class Allocation:
         if why := self._why_job_ends():
             self._close(EXIT_TRY_AGAIN, why)
 
-    def _why_job_ends(self) -> str:
-        """Asks Slurm about the job. Returns why it is ending or gone, or ''."""
+    def _why_job_ends(self) -> str | None:
+        """Asks Slurm about the job. Returns why it is ending or gone, or None."""
         if self._is_local:
-            return ""
-        environ = self.environ or os.environ
-        job = SlurmClient(timeout=QUERY_TIMEOUT, cluster=cluster_of(environ)).job(array_task(environ) or self.job_id)
+            return None
+        environ = self._job_environ
+        slurm = SlurmClient(timeout=QUERY_TIMEOUT, cluster=cluster_of(environ))
+        job = slurm.job(array_task(environ) or self.job_id)
+        ended = f"job {self.job_id} has ended"
+        if isinstance(job, Unknown):
+            return ended
         if isinstance(job, JobView) and job.state.is_ending:
-            return f"job {self.job_id} has ended" + (f": {job.end_reason}" if job.end_reason else "")
-        return f"job {self.job_id} has ended" if isinstance(job, Unknown) else ""
+            return f"{ended}: {job.end_reason}" if job.end_reason else ended
+        return None
 
     def _close(self, code: int, why: str) -> None:
         self._is_closed.set()
@@ -300,38 +321,43 @@ class Allocation:
             TryAgain: The job has lost more nodes than a training mesh has spares.
         """
         self._check_open()
-        _validate_types(per_host, preload, environment, policy)
+        validate_types(per_host, preload, environment, policy)
         per_host = dict(per_host or {"gpu": 1})
-        _validate_shape(per_host, replicas, spares)
-        _validate_options(restart, has_run_options=bool(run_dir or image))
+        validate_shape(per_host, replicas, spares)
+        validate_options(restart, has_run_options=bool(run_dir or image))
         if self.name and name == "mesh":
             name = self.name
         shared = self._shared_spares(spares)
-        own = spares - shared
-        hosts_per_replica = max(1, (len(self.hosts) - own) // replicas)
-        layout = assign(self.hosts, replicas, hosts_per_replica, own)
+        layout = self._assign_nodes(replicas, own_spares=spares - shared)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
+        variables = dict(environment or {})
         if restart == "replica":
             paths = RunPaths(run_dir or self._training_directory(name, folder))
             mesh_state = MeshState(name, paths, layout, extent, policy)
             command = (sys.executable, *MESH_WORKER, *preload)
             # A restart must not be given an old copy of a file that the client has rewritten between two calls.
-            replica = ReplicaSpec(command, environment=dict(environment or {}), image=image, pin_files=False)
+            replica = ReplicaSpec(command, environment=variables, image=image, pin_files=False)
             return self._start_run(mesh_state, mesh_state.run_spec(replica, self.kind), owner, fault_hook, shared)
+
         mesh_id = secrets.token_hex(4)
-        paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
+        paths = RunPaths(self._default_directory(mesh_id, folder))
         mesh_state = MeshState(name, paths, layout, extent, policy)
-        temporary = folder is None and self._is_local and not self.runs
         config = _worker_config(mesh_state)
-        config |= {"preload": list(preload), "environment": dict(environment or {}), "temporary": temporary}
+        config |= {"preload": list(preload), "environment": variables, "temporary": self._is_temporary(folder)}
         with self._reserving(mesh_state, shared):
             runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
         started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
         return self._add_mesh(runtime, started)
 
+    def _assign_nodes(self, replicas: int, own_spares: int) -> NodeAssignment:
+        """Divides the nodes equally among the replicas. Raises SpecError if they are too few."""
+        hosts_per_replica = max(1, (len(self.hosts) - own_spares) // replicas)
+        return assign(self.hosts, replicas, hosts_per_replica, own_spares)
+
     def _check_open(self) -> None:
+        """Raises UsageError if the allocation was released, or is split into parts that were not."""
         if self._is_closed.is_set():
             raise UsageError("the allocation was released, or its job has ended", "get a new one")
         if parts := ", ".join(part.name for part in self._parts if not part._is_closed.is_set()):
@@ -378,14 +404,14 @@ class Allocation:
         mesh_state.policy = run.spec.policy  # with the settings
         runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
         started = Call(next_id(), mesh_state.extent.region, "mesh startup")
-        is_launched = bool(self.environ and self.runs) and not self.is_remote
-        runtime.start(self.address, started, _worker_config(mesh_state), writes_job_log=is_launched)
+        runtime.start(self.address, started, _worker_config(mesh_state), writes_job_log=self._is_launched)
         return self._add_mesh(runtime, started)
 
     def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
         """Records a started mesh and returns its handle. Forgets the stopped meshes that have nothing to report."""
-        if self.environ and not self.runs:  # the job of a Cluster has its holders already
-            runtime.tether.guard_script(self.job_hosts or self.hosts, self.environ, runtime.mesh_state.paths.root)
+        if self._is_in_own_script:  # the job of a Cluster has its holders already
+            hosts = self.job_hosts or self.hosts
+            runtime.tether.guard_script(hosts, self._job_environ, runtime.mesh_state.paths.root)
         needed = [each for each in self._meshes if not each.stopped or each.has_unnoticed_failure]
         self._meshes[:] = [*needed, runtime]
         return ProcessMesh(runtime, runtime.mesh_state.extent.region, started)
@@ -398,13 +424,12 @@ class Allocation:
         replica = ReplicaSpec((), environment=config["environment"])
         spec = with_settings(mesh_state.run_spec(replica, self.kind), settings, os.environ)
         mesh_state.policy = used_policy(mesh_state.policy, spec.policy)
-        network = {} if self._is_local else settings.variables()
-        unset = {name: value for name, value in network.items() if name not in (self.environ or os.environ)}
+        network = self._network_variables(settings)
         paths = mesh_state.paths
         paths.create()
         make_keys(paths)
         own = {
-            "environment": {**unset, **spec.replica.environment},
+            "environment": {**network, **spec.replica.environment},
             "size": mesh_state.extent.size,
             "client": os.getpid(),
             "rank_settings": _rank_settings(mesh_state.policy),
@@ -418,14 +443,21 @@ class Allocation:
         )
         expects_requeue = self.is_repeatable and not self._training_runs
         warn_of_ignored(f"mesh {mesh_state.name}", mesh_state.policy, expects_requeue, settings.without(USED_FIELDS))
-        runtime.supervisor.job = None if self._is_local else OwnJob(self.environ or os.environ)
+        runtime.supervisor.hosts.job = None if self._is_local else OwnJob(self._job_environ)
         return runtime
 
+    def _network_variables(self, settings: Settings) -> dict[str, str]:
+        """Returns the variables from the settings that the job does not set itself."""
+        if self._is_local:
+            return {}
+        return {name: value for name, value in settings.variables().items() if name not in self._job_environ}
+
     def _new_training_run(self, paths: RunPaths, spec: RunSpec, hosts: Sequence[str]) -> TrainingRun:
+        """Creates and records the run of a training mesh. Raises UsageError if its folder is in use."""
         if any(run.paths.root == paths.root and not run.ended.is_set() for run in self._training_runs):
             raise UsageError(f"another mesh is running in {paths.root}", "give each its own run_dir")
-        environ = dict(self.environ or os.environ)
-        if self.environ and not self.runs:  # the job of a Cluster handles its own signal
+        environ = dict(self._job_environ)
+        if self._is_in_own_script:  # the job of a Cluster handles its own signal
             from slurm_ft.mesh.training.script_signal import signal_for_run  # slow, and other meshes skip it
 
             environ[env.SIGNAL] = signal_for_run(environ)
@@ -438,11 +470,10 @@ class Allocation:
 
         Only a program that is called again gets the same folder twice. Any other program may train something else.
         """
-        environ = self.environ or os.environ
-        runs = folder or self.runs or environ.get(env.RUNS) or "runs"
+        runs = folder or self._runs_directory
         stem = f"{run_name(name)}-{self.job_id}" if self.job_id else run_name(name)
         if not (self.is_repeatable and self.job_id):
-            if is_requeued(environ):
+            if is_requeued(self._job_environ):
                 log.warning("mesh %s starts a new run in this requeued job; to continue one, pass run_dir", name)
             return Path(runs, f"{stem}-{secrets.token_hex(4)}")
         paths = RunPaths(Path(runs, stem))
@@ -451,15 +482,27 @@ class Allocation:
             raise UsageError(f"this program has two training meshes named {name}", hint)
         return paths.root
 
-    def _default_directory(self, mesh_id: str) -> Path:
-        """Returns the run folder of a default mesh. For a local mesh without `runs`, creates a temporary directory."""
+    def _default_directory(self, mesh_id: str, folder: str | Path | None) -> Path:
+        """Returns the run folder of a default mesh. Creates it if it is temporary."""
+        if self._is_temporary(folder):
+            return Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
+        if folder is not None:
+            return Path(folder, f"mesh-{mesh_id}")
         if self._is_local:
-            return Path(self.runs, f"mesh-{mesh_id}") if self.runs else Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
-        job_environ = self.environ or os.environ
-        return Path(self.runs or job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
+            return Path(self.runs, f"mesh-{mesh_id}")
+        return Path(self._runs_directory, f"mesh-{self.job_id}-{mesh_id}")
+
+    def _is_temporary(self, folder: str | Path | None) -> bool:
+        """Returns whether the run folder of a default mesh is removed when the mesh stops."""
+        return folder is None and self._is_local and not self.runs
+
+    @property
+    def _runs_directory(self) -> str:
+        return self.runs or self._job_environ.get(env.RUNS) or "runs"
 
 
 def _worker_config(mesh_state: MeshState) -> dict[str, Any]:
+    """Returns what a worker of either kind of mesh needs to know about it."""
     return {
         "name": mesh_state.name,
         "labels": mesh_state.extent.labels,
@@ -469,39 +512,6 @@ def _worker_config(mesh_state: MeshState) -> dict[str, Any]:
     }
 
 
-def _validate_types(per_host: Any, preload: object, environment: Any, policy: object) -> None:
-    if per_host and isinstance(per_host, int):
-        raise UsageError(f"per_host is {per_host}", f'name the dimension, as in {{"gpu": {per_host}}}')
-    if preload and isinstance(preload, str):
-        raise UsageError("preload is a string", f'pass a list of modules, as in ["{preload}"]')
-    for name, value in dict(environment or {}).items():
-        if not isinstance(value, str):
-            raise UsageError(f"the variable {name} in environment is {value!r}", "pass a string")
-    if policy and not isinstance(policy, Policy):
-        raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
-
-
-def _validate_parts(nodes: Mapping[str, int], spares: int, available: int) -> None:
-    by_gpus = "to divide a node's GPUs, start one mesh, and spawn each role on a slice: `mesh.slice(gpu=slice(0, 4))`"
-    if not nodes:
-        raise UsageError("split needs at least one part", "name each, as in `split(trainers=2, generators=1)`")
-    if not isinstance(spares, int) or spares < 0:
-        raise UsageError(f"spares is {spares!r}", "use 0 or more")
-    for name, count in nodes.items():
-        if not isinstance(count, int) or count < 1:
-            raise UsageError(f"the part {name} has {count!r} nodes", f"use 1 or more whole nodes; {by_gpus}")
-    needed = sum(nodes.values()) + spares
-    if needed > available:
-        raise UsageError(f"the split needs {needed} nodes, but has {available}", f"allocate more nodes; {by_gpus}")
-
-
-def _validate_options(restart: str, has_run_options: bool) -> None:
-    if restart not in ("process", "replica"):
-        raise UsageError(f"restart is {restart!r}", 'use "replica" for a training, or else "process"')
-    if restart == "process" and has_run_options:
-        raise UsageError("only a training mesh has a run_dir or an image", 'add restart="replica"')
-
-
 def _rank_settings(policy: Policy) -> dict[str, object]:
     """Returns the fields of a `RankContext` that come from the policy (agentless_rank.py)."""
     return {
@@ -509,20 +519,3 @@ def _rank_settings(policy: Policy) -> dict[str, object]:
         "timeouts": timeouts.encode(timeouts.rank_timeouts(policy)),
         "quorum_retries": timeouts.quorum_retries(policy),
     }
-
-
-def _validate_shape(per_host: Mapping[str, int], replicas: int, spares: int) -> None:
-    problems = [
-        (f"per_host dimension {label} has size {size}", "use 1 or more") for label, size in per_host.items() if size < 1
-    ]
-    problems += [
-        (f"per_host uses the reserved dimension name {label}", "rename it: every mesh already has replica and host")
-        for label in per_host
-        if label in ("replica", "host")
-    ]
-    if replicas < 1:
-        problems.append((f"replicas is {replicas}", "use 1 or more"))
-    if spares < 0:
-        problems.append((f"spares is {spares}", "use 0 or more"))
-    if problems:
-        raise SpecError(problems)

@@ -28,9 +28,10 @@ from slurm_ft.util.io_thread import IOThread
 
 
 class ActorRuntime(Runtime):
-    """If `temporary` is set, stopping the mesh removes its directory.
+    """Starts and stops a default mesh, and passes its nodes' messages to the supervisor and the router.
 
-    `why_job_ends` blocks, and returns '' unless the mesh's job is ending.
+    If `temporary` is set, stopping the mesh removes its directory. `why_job_ends` blocks, and returns None unless the
+    mesh's job is ending.
     """
 
     def __init__(
@@ -42,16 +43,16 @@ class ActorRuntime(Runtime):
         owner: object,
         fault_hook: Handler,
         temporary: bool,
-        why_job_ends: Callable[[], str],
+        why_job_ends: Callable[[], str | None],
     ) -> None:
         super().__init__(mesh_state)
         self._temporary = temporary
         self._files = files
         self._history = MeshRecorder(mesh_state, files, mesh_id)
         self.supervisor = ActorSupervisor(mesh_state, self.router, self._history, mesh_id, launcher, owner, fault_hook)
-        self.supervisor.stops_if_job_ends = self._stop_if_job_ends
+        self.supervisor.hosts.stops_if_job_ends = self._stop_if_job_ends
         self._why_job_ends = why_job_ends
-        self.handlers = self.supervisor.handlers
+        self.handlers = self.supervisor.chooser.handlers
 
     def start(self, address: str, started: Call) -> None:
         """Listens on `address` and launches the host processes. Raises LaunchError if the bind fails."""
@@ -59,7 +60,7 @@ class ActorRuntime(Runtime):
         async def start() -> None:
             self.mesh_state.socket = ClientSocket(self.mesh_state.paths, address, self._from_host)
             self.router.wait_up(started)
-            self.supervisor.start(address)
+            self.supervisor.hosts.start(address)
             self._tasks.spawn(requests.serve(self.mesh_state, self._files, self._history, self._on_stop_request))
 
         try:
@@ -67,7 +68,7 @@ class ActorRuntime(Runtime):
         except LaunchError as error:
             self._end_run(error.exit_code, error.message)
             raise
-        self.tether = self.supervisor.tether
+        self.tether = self.supervisor.hosts.tether
         self._stop_at_exit(True)
 
     def log_of(self, process: MeshProcess) -> Path:
@@ -82,24 +83,26 @@ class ActorRuntime(Runtime):
     async def _stop_if_job_ends(self) -> bool:
         with contextlib.closing(IOThread("slurm-ft-mesh-job")) as thread:
             why = await thread.do(self._why_job_ends)
-        if why:
-            self._stop_in_background(EXIT_TRY_AGAIN, why)
-        return bool(why)
+        if why is None:
+            return False
+        self._stop_in_background(EXIT_TRY_AGAIN, why)
+        return True
 
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
         self._check_process()
         with self._stop_lock:
-            if not self.stopped:
-                self.outcome = code, why
-                self.stopped = True
-                try:
-                    self.loop.run(self._stop(grace))
-                finally:
-                    code, why = self.outcome
-                    self._end_run(code, why or "the program has stopped the mesh")
-                    self._stop_at_exit(False)
-                    paths = self.mesh_state.paths
-                    shutil.rmtree(paths.root if self._temporary else paths.secret, ignore_errors=True)
+            if self.stopped:
+                return
+            self.outcome = code, why
+            self.stopped = True
+            try:
+                self.loop.run(self._stop(grace))
+            finally:
+                code, why = self.outcome  # `_stop` may have found an unfinished training
+                self._end_run(code, why or "the program has stopped the mesh")
+                self._stop_at_exit(False)
+                paths = self.mesh_state.paths
+                shutil.rmtree(paths.root if self._temporary else paths.secret, ignore_errors=True)
 
     def _end_run(self, code: int, why: str) -> None:
         async def end() -> dict[str, Any]:
@@ -112,7 +115,7 @@ class ActorRuntime(Runtime):
         self._files.close(self.loop.run(end()), code)
 
     async def _stop(self, grace: float) -> None:
-        may_be_unfinished = self.outcome[0] == EXIT_DONE and not self.supervisor.finished_replicas
+        may_be_unfinished = self.outcome[0] == EXIT_DONE and not self.supervisor.ranks.finished_replicas
         if may_be_unfinished and self._unhandled_failure():
             await self.supervisor.await_handlers(grace)
             self._fail_if_cut_short()
@@ -138,7 +141,7 @@ class ActorRuntime(Runtime):
         if kind == "rs":
             for result, payload in zip(header["rs"], parts, strict=True):
                 if result["k"] == "report":
-                    self.supervisor.on_report(slot, result)
+                    self.supervisor.ranks.on_report(slot, result)
                 else:
                     self.router.on_result(slot, result, payload)
         elif kind == "up":

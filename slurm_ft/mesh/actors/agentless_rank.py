@@ -36,32 +36,14 @@ from slurm_ft.wire.state_network import StateNetwork, select_network
 
 @contextlib.contextmanager
 def imitated_rank(members: range, lighthouse: str, timeout: float) -> Iterator[None]:
+    """Implements `as_rank`: gives the block a rank's environment and hooks. An exception in it ends the process."""
     current = context()
     rank = current.rank.index - members.start
     reporter = _reporter()
     reporter.send({"type": "rank_started", "lighthouse": lighthouse, "call": current.call})
     offer = f"{current.address} {free_port()} {current.incarnation + 1}" if rank == 0 else None
     address, port, attempt = meet(members, offer, timeout).split()
-    config = link().config
-    identity = RankContext(
-        run=config["folder"],
-        replica=current.rank["replica"],
-        replicas=config["sizes"][0],
-        attempt=int(attempt),
-        rank=rank,
-        local_rank=link().device,
-        ranks=len(members),
-        ranks_per_host=config["per_host"],
-        first_host=address,
-        port=int(port),
-        socket=reporter.socket.name,
-        lighthouse=lighthouse,
-        error_file=str(RunPaths(config["folder"]).error(current.rank["replica"], int(attempt), rank)),
-        host=current.host,
-        tracked_as=os.path.basename(config["folder"]),
-        adapters=False,  # they need an agent and a keeper
-        **config["rank_settings"],
-    )
+    identity = _identify(rank, len(members), int(attempt), address, int(port), reporter.socket.name, lighthouse)
     with _environment(_variables(identity)):
         reporter.begin(identity.attempt, rank)
         _install_hooks()
@@ -73,6 +55,33 @@ def imitated_rank(members: range, lighthouse: str, timeout: float) -> Iterator[N
         except BaseException as error:
             _exit(error)
     reporter.finish(rank)
+
+
+def _identify(
+    rank: int, ranks: int, attempt: int, address: str, port: int, socket: str, lighthouse: str
+) -> RankContext:
+    """Describes this process as an agent would describe a rank. `address` and `port` are those of the rendezvous."""
+    current = context()
+    config = link().config
+    return RankContext(
+        run=config["folder"],
+        replica=current.rank["replica"],
+        replicas=config["sizes"][0],
+        attempt=attempt,
+        rank=rank,
+        local_rank=link().device,
+        ranks=ranks,
+        ranks_per_host=config["per_host"],
+        first_host=address,
+        port=port,
+        socket=socket,
+        lighthouse=lighthouse,
+        error_file=str(RunPaths(config["folder"]).error(current.rank["replica"], attempt, rank)),
+        host=current.host,
+        tracked_as=os.path.basename(config["folder"]),
+        adapters=False,  # they need an agent and a keeper
+        **config["rank_settings"],
+    )
 
 
 def _variables(identity: RankContext) -> dict[str, str]:
@@ -97,6 +106,7 @@ def _fast_network() -> StateNetwork:
 
 @contextlib.contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Sets environment variables for the duration of a block."""
     changed = {name: os.environ.get(name) for name, value in variables.items() if os.environ.get(name) != value}
     os.environ.update(variables)
     try:
@@ -117,7 +127,7 @@ def _install_hooks() -> None:
 
 
 def _exit(error: BaseException) -> NoReturn:
-    """Skips Python's cleanup, in which a broken process group may hang."""
+    """Ends the process as `error` would, but skips Python's cleanup, in which a broken process group may hang."""
     code = error.code if isinstance(error, SystemExit) else None
     with contextlib.suppress(OSError):
         if not isinstance(code, int):
@@ -127,7 +137,10 @@ def _exit(error: BaseException) -> NoReturn:
 
 
 class _Reporter:
-    """Create it in the worker's event loop. Any thread may call its public methods."""
+    """Passes the rank's packets on to the client, and the client's answers back to the rank.
+
+    Create it in the worker's event loop. Any thread may call its public methods.
+    """
 
     def __init__(self) -> None:
         self._link = link()
@@ -147,7 +160,10 @@ class _Reporter:
 
     def begin(self, attempt: int, rank: int) -> None:
         def send(report: Any) -> None:
-            (self.send if report["type"] == "progress" else self._outbox.send)(report)
+            if report["type"] == "progress":
+                self.send(report)
+            else:
+                self._outbox.send(report)
 
         self._aggregator = ReportAggregator(attempt, send, self._outbox.add_commits, HEARTBEAT, rank)
 

@@ -30,9 +30,10 @@ def used_policy(own: Policy, complete: Policy) -> Policy:
 
 
 def warn_of_ignored(subject: str, policy: Policy, expects_requeue: bool, unused: config.Settings) -> None:
-    """Logs one warning for all of them. An option that turns a feature off gets what it asks for.
+    """Logs one warning that lists the policy's fields and the settings that `subject` ignores.
 
-    `unused` are the settings that `subject` has not applied.
+    `unused` are the settings that it has not applied. An option that turns a feature off gets what it asks for, and so
+    is not listed.
     """
     ignored = ["requeue=True at the time limit"] if expects_requeue else []
     for field in fields(policy):

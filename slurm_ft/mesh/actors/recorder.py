@@ -84,6 +84,7 @@ class MeshRecorder:
         )
 
     def end(self, code: int, why: str) -> None:
+        """Records the end of each replica and of the run."""
         if code == EXIT_TRY_AGAIN or code > 128:  # it was stopped, and has not failed
             self.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code)
         for replica in self._events.state.replicas:
@@ -119,16 +120,18 @@ class MeshRecorder:
         self.record(Kind.HOST_REPLACED, self._mesh.replica_of_slot(slot), bad=slot.host, spare=spare)
 
     def started(self, number: int) -> None:
-        """Follows the start of one of a replica's processes."""
+        """Begins a new attempt of a replica, if the process that has just come up was its last."""
         processes = self._mesh.processes_of_replica(number)
         if any(process.state in (ProcessState.STARTING, ProcessState.RECOVERING) for process in processes):
             return
         why = self._replica(number).why
-        self._begin_attempt(number, "" if self._replica(number).state is State.LAUNCHING else IN_PLACE)
+        is_new_job_step = self._replica(number).state is State.LAUNCHING
+        self._begin_attempt(number, "" if is_new_job_step else IN_PLACE)
         if any(process.state in TERMINAL_STATES for process in processes):
             self._end_replica(number, State.FAILED, why)
 
     def _begin_attempt(self, number: int, level: str) -> None:
+        """Records the start of a replica's ranks, and links their logs where a run has them."""
         processes = self._mesh.processes_of_replica(number)
         attempt = self._replica(number).attempt + 1
         self._training.sample(number, last=True)
@@ -174,7 +177,7 @@ class MeshRecorder:
         return "".join(tail)
 
     def host_failed(self, slot: MeshSlot, cause: str, silence: float | None) -> None:
-        """`silence` is the time since its last heartbeat, or None if its job step has exited."""
+        """Records a node's failure. `silence` is the time since its last heartbeat, or None if its job step exited."""
         number = self._mesh.replica_of_slot(slot)
         self._training.sample(number, last=True)
         if silence is None:
@@ -189,7 +192,7 @@ class MeshRecorder:
     # Processes that train (agentless_rank.py)
 
     def seconds_since_progress(self, number: int) -> float:
-        """Counts from the first progress of the last attempt that has made any."""
+        """Returns the time since the first progress of the replica's last attempt that has made any."""
         return self._clock() - self._replica(number).progressed
 
     def has_finished(self, number: int) -> bool:
@@ -206,13 +209,13 @@ class MeshRecorder:
         state = replace(self._events.state, first_done=0.0, last_departure=0.0, uses_torchft=True)
         return why_left_behind(seconds, replica, state, self._mesh.policy)
 
-    def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str:
-        """Returns why `slurm-ft run` would refuse this commit of a replica, or ''."""
+    def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str | None:
+        """Returns why `slurm-ft run` would refuse this commit of a replica, or None."""
         self._events.flush_all_commits()
         members = [peer for peer in peers if self.torchft_id(peer)]
         proposal = proposal_of(number, request, self._training.progress)
         newer = holders.newer_holders(proposal, members, self._events.state)
-        return holders.describe(newer[0]) if newer else ""
+        return holders.describe(newer[0]) if newer else None
 
     def left_behind(self, number: int, why: str) -> None:
         self._left_behind[number] = why
@@ -225,9 +228,9 @@ class MeshRecorder:
         number, _ = self._mesh.rank_of(process)
         if report["type"] == "rank_started":
             self._left_behind.pop(number, None)
-        if report["type"] == "rank_started" and self.has_finished(number):
-            self._earlier_attempts[number] = self._replica(number).attempt
-            self._begin_attempt(number, "")
+            if self.has_finished(number):  # the same processes begin another training
+                self._earlier_attempts[number] = self._replica(number).attempt
+                self._begin_attempt(number, "")
         report["attempt"] = self._replica(number).attempt
         now = time.monotonic()
         if report["type"] == "progress":

@@ -23,7 +23,10 @@ from slurm_ft.util.io_thread import IOThread
 
 
 class RunFiles:
-    """`cluster` is the kind of the allocation. After the constructor, only threads touch the file system."""
+    """Writes a mesh's spec, lease, events and status, and reads the requests in its folder.
+
+    `cluster` is the kind of the allocation. After the constructor, only threads touch the file system.
+    """
 
     def __init__(self, mesh_state: MeshState, cluster: str, session: Session) -> None:
         self._paths = mesh_state.paths
@@ -36,7 +39,7 @@ class RunFiles:
         self.thread = IOThread("slurm-ft-mesh-files")
 
     async def publish(self, status: dict[str, Any]) -> None:
-        """Shows that the mesh is alive. A full disk must not disturb it."""
+        """Renews the lease and writes the status, which shows that the mesh is alive. Ignores a full disk."""
         with contextlib.suppress(OSError):
             await self.thread.do(self._lease.renew)
             await self.thread.do(partial(write_json, self._paths.state, status, indent=None))
@@ -52,7 +55,7 @@ class RunFiles:
         return await self.thread.do(lambda: list(consume_injections(self._paths, on_error)))
 
     def close(self, status: dict[str, Any], code: int) -> None:
-        """Blocks for a limited time."""
+        """Writes the last status, and releases the lease with the exit code. Blocks for a limited time."""
         self.recorder.writer.close()
         self.thread.post(partial(write_json, self._paths.state, status, indent=None))
         self.thread.post(partial(self._lease.release, code))

@@ -11,9 +11,12 @@ class Trainings:
 
     def __init__(self, replicas: int) -> None:
         self._replicas = replicas
-        self._lighthouses: dict[int, str] = {}  # of the replicas that are in a block
-        self._finished: dict[int, str] = {}  # the Lighthouse of each replica whose last block has ended
-        self._finished_by_peer: dict[tuple[int, str], float] = {}  # by replica and Lighthouse, until it finishes too
+        self._lighthouses: dict[int, str] = {}
+        """The Lighthouse of each replica that is in a block."""
+        self._finished: dict[int, str] = {}
+        """The Lighthouse of each replica whose last block has ended."""
+        self._finished_by_peer: dict[tuple[int, str], float] = {}
+        """When a peer has finished a training, by replica and Lighthouse, until that replica finishes it too."""
 
     def entered(self, replica: int, lighthouse: str) -> None:
         self._lighthouses[replica] = lighthouse
@@ -23,6 +26,7 @@ class Trainings:
         self._lighthouses.pop(replica, None)
 
     def finished(self, replica: int, has_committed: bool, now: float) -> None:
+        """Records the end of a replica's block. If it is the first to finish a training, its peers are behind."""
         lighthouse = self._lighthouses.pop(replica, "")
         self._finished[replica] = lighthouse
         is_first = self._finished_by_peer.pop((replica, lighthouse), None) is None
@@ -33,11 +37,17 @@ class Trainings:
     def peers(self, replica: int) -> list[int]:
         """Returns the other replicas that are in the training of this one, or have finished it."""
         lighthouse = self._lighthouses.get(replica)
-        finished = self._finished if replica in self.unfinished() else {}
-        blocks = finished | self._lighthouses
-        return [peer for peer, url in blocks.items() if lighthouse and url == lighthouse and peer != replica]
+        if not lighthouse:
+            return []
+        blocks = self._lighthouses
+        if replica in self.unfinished():
+            blocks = self._finished | blocks
+        return [peer for peer, url in blocks.items() if url == lighthouse and peer != replica]
 
     def unfinished(self) -> dict[int, float]:
         """Returns the replicas that are in a training that a peer has finished, each with the time of that."""
-        blocks = [block for block in self._lighthouses.items() if block in self._finished_by_peer]
-        return {replica: self._finished_by_peer[replica, lighthouse] for replica, lighthouse in blocks}
+        finished_at = {}
+        for replica, lighthouse in self._lighthouses.items():
+            if (replica, lighthouse) in self._finished_by_peer:
+                finished_at[replica] = self._finished_by_peer[replica, lighthouse]
+        return finished_at

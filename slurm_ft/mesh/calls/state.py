@@ -128,8 +128,14 @@ class MeshState:
         self.borrowed += hosts
         self.spares += hosts
 
+    def take_spare(self) -> str:
+        """Removes and returns the next spare node: one of the mesh's own, or else a shared one."""
+        if not self.spares:
+            self.borrow_spares(1)
+        return self.spares.pop(0)
+
     def return_spares(self) -> None:
-        """Follows the end of the mesh. They go last, because they may have failed."""
+        """Gives the shared spares back when the mesh has ended. They go last, because they may have failed."""
         while self.borrowed:
             self.shared_spares.append(self.borrowed.pop())
 

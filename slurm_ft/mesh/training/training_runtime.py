@@ -27,8 +27,8 @@ from typing import Any
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
-from slurm_ft.mesh.actors.supervisor import run_handler
 from slurm_ft.mesh.calls.call import Call
+from slurm_ft.mesh.calls.handlers import run_handler
 from slurm_ft.mesh.calls.runtime import Runtime
 from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState, ProcessState
 from slurm_ft.mesh.decisions import Action
@@ -57,7 +57,7 @@ CLOSED_EARLY = "the program has closed the mesh before its work was done"
 class TrainingRuntime(Runtime):
     """Starts a mesh's run, passes its events to a `ReplicaTracker`, and stops the run with the mesh.
 
-    `why_job_ends` blocks, and returns '' unless the mesh's job is ending.
+    `why_job_ends` blocks, and returns None unless the mesh's job is ending.
 
     Attributes:
         run: The mesh's run.
@@ -70,7 +70,7 @@ class TrainingRuntime(Runtime):
         run: TrainingRun,
         owner: object,
         fault_hook: Handler,
-        why_job_ends: Callable[[], str],
+        why_job_ends: Callable[[], str | None],
     ) -> None:
         super().__init__(mesh_state)
         self._resources = contextlib.ExitStack()
@@ -144,8 +144,7 @@ class TrainingRuntime(Runtime):
             outcome = await self._await_end(events)
         finally:
             code, why = outcome
-            was_intended = self.stopped and (code == EXIT_DONE or why in (CLOSED_EARLY, self.outcome[1]))
-            if not was_intended:
+            if not self._was_intended(code, why):
                 self.outcome = code, why
                 self._has_unreported_end = code != EXIT_DONE
             self.stopped = True
@@ -153,6 +152,13 @@ class TrainingRuntime(Runtime):
             self.router.fail_all()
             await self._files.do(partial(self._tear_down, code))
             self._files.close()
+
+    def _was_intended(self, code: int, why: str) -> bool:
+        """Returns whether the run has ended as the program asked for when it closed the mesh."""
+        if not self.stopped:
+            return False
+        _, requested_why = self.outcome
+        return code == EXIT_DONE or why in (CLOSED_EARLY, requested_why)
 
     def _tear_down(self, code: int) -> None:
         """Closes the mesh's connections, deletes its own files in the run folder, and gives back its shared spares."""
@@ -176,24 +182,43 @@ class TrainingRuntime(Runtime):
             with contextlib.suppress(OSError):
                 if self._apply_until_takeover(await self._files.do(events.poll)):
                     return self._result(EXIT_TRY_AGAIN, "another program has taken its run over")
-            if claim is not None and claim.ended is not None and self._tracker.run.ended is not None:
-                return self._result(claim.ended, "")
+            released_with = claim.ended if claim is not None else None
+            if released_with is not None and self._tracker.run.ended is not None:
+                return self._result(released_with, "")
             now = time.monotonic()
             silence = watch.unchanged(now, claim)
             is_query_due = min(silence, now - queried_at) > STALE_LEASE
             if is_query_due:
                 queried_at = now
-                why = await self._files.do(self._why_job_ends)
-                if claim is not None and claim.ended is not None:  # a full folder has lost the last events
-                    return self._result(claim.ended, why or "its run has ended")
-                has_ended = self._tracker.run.ended is not None
-                if why or has_ended or silence > self.run.spec.policy.orphan_timeout:
-                    return self._result(EXIT_TRY_AGAIN, why or "its run has lost its head")
+                if outcome := await self._check_silent_head(released_with, silence):
+                    return outcome
             interval = min(1.5 * interval, MAX_POLL_INTERVAL)
-            with contextlib.suppress(TimeoutError):
-                await wait_for(self._news.wait(), interval)
+            if await self._wait_for_news(interval):
                 interval = MIN_POLL_INTERVAL
-            self._news.clear()
+
+    async def _check_silent_head(self, released_with: int | None, silence: float) -> tuple[int, str] | None:
+        """Returns the outcome of a run whose lease has not changed for `silence` seconds, or None if it may go on.
+
+        `released_with` is the exit code in the lease, if the head has released it.
+        """
+        why = await self._files.do(self._why_job_ends)
+        if released_with is not None:  # a full folder has lost the last events
+            return self._result(released_with, why or "its run has ended")
+        if why is not None:
+            return self._result(EXIT_TRY_AGAIN, why)
+        has_ended = self._tracker.run.ended is not None
+        if has_ended or silence > self.run.spec.policy.orphan_timeout:
+            return self._result(EXIT_TRY_AGAIN, "its run has lost its head")
+        return None
+
+    async def _wait_for_news(self, timeout: float) -> bool:
+        """Waits until there is a reason to read the run folder. Returns False if the timeout expires first."""
+        has_news = False
+        with contextlib.suppress(TimeoutError):
+            await wait_for(self._news.wait(), timeout)
+            has_news = True
+        self._news.clear()
+        return has_news
 
     def _apply_until_takeover(self, events: list[Event]) -> bool:
         """Passes events to the tracker, and closes the workers of a stopping run.
@@ -245,16 +270,9 @@ class TrainingRuntime(Runtime):
         mesh = self.mesh_state
         tracker = self._tracker
         if code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
-            await self._wait_until(lambda: not any(process.sent for process in mesh.processes), grace)
-            has_work_left = bool(tracker.unfinished) and not tracker.run.training_is_finished
-            if has_work_left and mesh.failed:
-                code = EXIT_FAILED
-                why = f"a replica was given up: {next(iter(mesh.failed.values())).cause}"
-            elif not (mesh.stopping or tracker.run.training_is_finished) and self._fail_if_cut_short():
-                code, why = self.outcome
-            elif has_work_left or any(process.sent for process in mesh.processes):
-                code = 128 + signal.SIGTERM
-                why = CLOSED_EARLY
+            await self._wait_until(lambda: not self._has_calls_in_flight(), grace)
+            if outcome := self._outcome_of_unfinished_work():
+                code, why = outcome
         lacks_nodes = bool(tracker.run.parked) and not tracker.run.training_is_finished
         if lacks_nodes and (code == EXIT_FAILED or why == CLOSED_EARLY):
             code = EXIT_TRY_AGAIN
@@ -262,6 +280,24 @@ class TrainingRuntime(Runtime):
         if code == EXIT_DONE and not mesh.stopping:
             await self._let_workers_exit(max(grace, mesh.policy.stop_grace))
         await self._request_stop(code, why or CLOSED)
+
+    def _outcome_of_unfinished_work(self) -> tuple[int, str] | None:
+        """Returns the exit code and its reason for a mesh that is closed before its work is done, or else None."""
+        mesh = self.mesh_state
+        is_finished = self._tracker.run.training_is_finished
+        has_work_left = bool(self._tracker.unfinished) and not is_finished
+        if has_work_left and mesh.failed:
+            first_failure = next(iter(mesh.failed.values()))
+            return EXIT_FAILED, f"a replica was given up: {first_failure.cause}"
+        may_be_cut_short = not is_finished and not mesh.stopping
+        if may_be_cut_short and self._fail_if_cut_short():
+            return self.outcome
+        if has_work_left or self._has_calls_in_flight():
+            return 128 + signal.SIGTERM, CLOSED_EARLY
+        return None
+
+    def _has_calls_in_flight(self) -> bool:
+        return any(process.sent for process in self.mesh_state.processes)
 
     def stop_soon(self, code: int, why: str) -> None:
         """Asks the run to save and stop, and leaves the mesh open until then."""

@@ -172,7 +172,7 @@ import os, sys, time
 from slurm_ft import Allocation
 with Allocation.here().processes() as mesh:
     mesh.initialized.get(60)
-    while len(mesh._runtime.supervisor.tether._sockets) < 5:  # two of its own, two nodes and the holder
+    while len(mesh._runtime.tether._sockets) < 5:  # two of its own, two nodes and the holder
         time.sleep(0.05)
     open(sys.argv[1], "w").close()
     if sys.argv[1] == "dies":

@@ -195,6 +195,26 @@ class MeshBase:
         if actor and (error := actor.error) and not actor.unrestored.isdisjoint(self._region):
             raise error.with_traceback(None)
 
+    def _best_targets(self) -> list[int]:
+        """Returns the indices of the processes that can answer a call soonest. Raises if none will."""
+        self._runtime.check()
+        processes = self._runtime.mesh_state.processes
+        indices = list(self._region)
+        up = [index for index in indices if processes[index].state is ProcessState.UP]
+        on_their_way = (ProcessState.STARTING, ProcessState.RECOVERING)
+        starting = [index for index in indices if processes[index].state in on_their_way]
+        if not up and not starting:
+            self._check_usable()
+            raise UsageError(
+                "this mesh has no running processes", "call restart(), or create a new mesh with `Allocation.processes`"
+            )
+        actor = self._restorable
+        if actor and actor.unrestored:
+            restored = [index for index in up if index not in actor.unrestored]
+            if restored:
+                return restored
+        return up or starting
+
     def _cancel(self, call: Call) -> Callable[[], None]:
         return lambda: self._runtime.loop.schedule(self._runtime.router.cancel, call)
 
@@ -262,21 +282,7 @@ class Caller:
         Raises:
             UsageError: No process is running or starting.
         """
-        self._mesh._runtime.check()
-        processes = self._mesh._runtime.mesh_state.processes
-        indices = list(self._mesh._region)
-        up = [index for index in indices if processes[index].state is ProcessState.UP]
-        starting = [
-            index for index in indices if processes[index].state in (ProcessState.STARTING, ProcessState.RECOVERING)
-        ]
-        if not up and not starting:
-            self._mesh._check_usable()
-            raise UsageError(
-                "this mesh has no running processes", "call restart(), or create a new mesh with `Allocation.processes`"
-            )
-        if (actor := self._mesh._restorable) and actor.unrestored:
-            up = [index for index in up if index not in actor.unrestored] or up
-        index = random.choice(up or starting)
+        index = random.choice(self._mesh._best_targets())
         target = self._mesh._with_region(Region((), (), (), index))
         return Caller(target, self._description, self._header, self._options, self._function).call_one(*args, **kwargs)
 

@@ -17,7 +17,10 @@ _lock = threading.Lock()
 
 
 def create(members: Sequence[int], own: int, meet: Callable[[str | None], str], timeout: float) -> native.Communicator:
-    """A collective of `members`, which are indices in the whole mesh like `own`. `meet` is their rendezvous."""
+    """Creates a communicator. All `members` must call this, and `meet` is their rendezvous.
+
+    `members` and `own` are indices in the whole mesh.
+    """
     library = native.load()
     nodes = {index // link().config["per_host"] for index in members}
     if library.platform == "host" and len(nodes) > 1:

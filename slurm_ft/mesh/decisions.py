@@ -107,42 +107,73 @@ def decide(
     progressed: float = math.inf,
 ) -> Decision:
     """Applies the restart policy to a failed process or node. Restarts since `progressed` never expire."""
+    if decision := _decide_for_broken_node(loss, spares):
+        return decision
+
+    past = [restart for restart in restarts if restart.slot == loss.slot]
+    outage_since = _outage_start(now, loss, past)
+    facts = restart_levels.FailureFacts(
+        _restart_history(loss, past),
+        in_place=loss.index is not None,
+        has_spare=spares > 0,
+        bad_node=loss.silent,
+        one_node=True,
+        trial_since=_trial_start(past),
+        outage=None if outage_since is None else now - outage_since,
+        progressed=progressed,
+    )
+    remedy = restart_levels.choose(now, facts, policy)
+    delay = _backoff(now, loss, past, policy)
+    if remedy.level == IN_PLACE:
+        return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
+    if remedy.level == BY_STEP:
+        why = f"restart the node's job step, {remedy.cost}"
+        return Decision(Action.RESTART_HOST, delay, why, outage_since if remedy.free else None)
+    if remedy.level == SPARE:
+        why = "the node stopped sending heartbeats" if loss.silent else "the restart budget is exhausted"
+        return Decision(Action.REPLACE, 0.0, f"{why}, and a spare node is available", trial=remedy.trial)
+    why = "a spare did not help" if spares else "there is no spare"
+    return Decision(Action.PROPAGATE, 0.0, f"the restart budget is exhausted, and {why}")
+
+
+def _decide_for_broken_node(loss: MeshLoss, spares: int) -> Decision | None:
+    """Returns the decision for a node that is known to be unusable, or None if the restart budgets decide."""
     if loss.removed and spares:
         return Decision(Action.REPLACE, 0.0, "Slurm has removed the node from the job, and a spare node is available")
     if loss.removed:
         return Decision(Action.PROPAGATE, 0.0, "Slurm has removed the node from the job, and there is no spare")
     if loss.gpu_error and spares:
         return Decision(Action.REPLACE, 0.0, "a GPU has a hardware fault, and a spare node is available")
-    past = [restart for restart in restarts if restart.slot == loss.slot]
-    relevant = [restart for restart in past if restart.action is not Action.RESTART or restart.index == loss.index]
-    replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
-    # An outage begins with a heartbeat timeout and lasts until a job step starts on that node.
-    since = past[-1].outage_since if loss.launch and past else now if loss.silent and not loss.launch else None
-    situation = restart_levels.FailureFacts(
-        [(restart.t, RESTART_LEVELS[restart.action] if restart.outage_since is None else FREE) for restart in relevant],
-        in_place=loss.index is not None,
-        has_spare=spares > 0,
-        bad_node=loss.silent,
-        one_node=True,
-        trial_since=replacement.t if replacement and replacement.trial else None,
-        outage=None if since is None else now - since,
-        progressed=progressed,
-    )
-    remedy = restart_levels.choose(now, situation, policy)
-    delay = _backoff(now, loss, past, policy)
-    if remedy.level == IN_PLACE:
-        return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
-    if remedy.level == BY_STEP:
-        why = f"restart the node's job step, {remedy.cost}"
-        return Decision(Action.RESTART_HOST, delay, why, since if remedy.free else None)
-    why = (
-        "the node stopped sending heartbeats"
-        if remedy.level == SPARE and loss.silent
-        else "the restart budget is exhausted"
-    )
-    if remedy.level == SPARE:
-        return Decision(Action.REPLACE, 0.0, f"{why}, and a spare node is available", trial=remedy.trial)
-    return Decision(Action.PROPAGATE, 0.0, f"{why}, and {'a spare did not help' if spares else 'there is no spare'}")
+    return None
+
+
+def _outage_start(now: float, loss: MeshLoss, past: list[RestartRecord]) -> float | None:
+    """Returns when the node's outage began, or None if it has none.
+
+    An outage begins with a heartbeat timeout and lasts until a job step starts on that node.
+    """
+    if loss.launch:
+        return past[-1].outage_since if past else None
+    return now if loss.silent else None
+
+
+def _restart_history(loss: MeshLoss, past: list[RestartRecord]) -> list[tuple[float, str]]:
+    """Returns the time and the restart level of each restart of a node that concerns this loss."""
+    history = []
+    for restart in past:
+        is_of_other_process = restart.action is Action.RESTART and restart.index != loss.index
+        if not is_of_other_process:
+            level = RESTART_LEVELS[restart.action] if restart.outage_since is None else FREE
+            history.append((restart.t, level))
+    return history
+
+
+def _trial_start(past: list[RestartRecord]) -> float | None:
+    """Returns when the slot last moved to a spare node, if that move was a trial."""
+    for restart in reversed(past):
+        if restart.action is Action.REPLACE:
+            return restart.t if restart.trial else None
+    return None
 
 
 def decide_from_handler(
@@ -155,17 +186,17 @@ def decide_from_handler(
         return Decision(Action.LEAVE, 0.0, "handled by a failure handler")
     if handler_result is Action.REPLACE and not spares:
         return None
-    action = Action.RESTART_HOST if handler_result is Action.RESTART and loss.index is None else handler_result
-    is_restart = action in (Action.RESTART, Action.RESTART_HOST)
-    if is_restart and loss.removed:
+    why = f"a failure handler chose: {handler_result}"
+    if handler_result not in (Action.RESTART, Action.RESTART_HOST):
+        return Decision(handler_result, 0.0, why)
+    if loss.removed:
         return None
+    action = Action.RESTART_HOST if loss.index is None else handler_result
     past = [restart for restart in restarts if restart.slot == loss.slot]
-    return Decision(
-        action, _backoff(now, loss, past, policy) if is_restart else 0.0, f"a failure handler chose: {handler_result}"
-    )
+    return Decision(action, _backoff(now, loss, past, policy), why)
 
 
 def _backoff(now: float, loss: MeshLoss, past: Iterable[RestartRecord], policy: Policy) -> float:
-    return policy.pause(
-        1 + sum(now - restart.t < BACKOFF_WINDOW and restart.index in (loss.index, None) for restart in past)
-    )
+    """Returns the delay before a restart. It grows with the recent restarts of the process and of its whole node."""
+    recent = [restart for restart in past if now - restart.t < BACKOFF_WINDOW and restart.index in (loss.index, None)]
+    return policy.pause(1 + len(recent))

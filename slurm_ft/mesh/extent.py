@@ -286,8 +286,9 @@ def _region(axes: list[tuple[str, int, int]], offset: int) -> Region:
 def _part_sizes(label: str, size: int, names: tuple[str, ...], given: Mapping[str, int]) -> list[int]:
     unsized = [name for name in names if name not in given]
     known = math.prod(given[name] for name in names if name in given)
-    fits = known >= 1 and size % known == 0 if len(unsized) == 1 else not unsized and known == size
-    if not fits:
+    fits_exactly = not unsized and known == size
+    has_room_for_rest = len(unsized) == 1 and known >= 1 and size % known == 0
+    if not (fits_exactly or has_room_for_rest):
         requested = ", ".join(f"{name}={given[name]}" if name in given else name for name in names)
         raise ValueError(f"{label} of size {size} cannot be split into ({requested})")
     return [given.get(name, size // known) for name in names]

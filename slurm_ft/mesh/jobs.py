@@ -105,16 +105,14 @@ class RunClient:
             raise RunFailed("the job was cancelled or has reached its time limit") from None
 
     def _allocation(self) -> Allocation:
+        """Returns the job's nodes. Starts a holder, unless the successors of a repeatable program take its place."""
         if self.local_nodes:
             del os.environ["CUDA_VISIBLE_DEVICES"]  # submitit hides all GPUs from a local job
             if self.visible_gpus is not None:
                 os.environ["CUDA_VISIBLE_DEVICES"] = self.visible_gpus
             return Allocation.local(self.local_nodes)
         allocation = Allocation.here()
-        placeholder = RunPaths(self.placeholder.replace("%j", allocation.job_id))
-        with contextlib.suppress(OSError):
-            placeholder.submitted.unlink()
-            placeholder.root.rmdir()
+        self._remove_placeholder(allocation.job_id)
         if self.is_repeatable:  # lost nodes go last, among the spares
             lost = OwnJob(os.environ).lost(allocation.hosts)
             return replace(allocation, hosts=tuple(sorted(allocation.hosts, key=lambda host: host in lost)))
@@ -124,9 +122,16 @@ class RunClient:
             Tether(allocation.address, folder).start_holder(allocation.hosts[-1], os.environ, log)
         return allocation
 
+    def _remove_placeholder(self, job_id: str) -> None:
+        """Removes the folder that has stood in for the job's runs while it was queued."""
+        placeholder = RunPaths(self.placeholder.replace("%j", job_id))
+        with contextlib.suppress(OSError):
+            placeholder.submitted.unlink()
+            placeholder.root.rmdir()
+
 
 def launch_locally(client: RunClient, nodes: int) -> Any:
-    """Returns submitit's Job."""
+    """Runs a client on this machine with simulated nodes, and returns submitit's Job."""
     import submitit
 
     Allocation.local(nodes)  # raises now if the number is invalid
@@ -138,7 +143,7 @@ def launch_locally(client: RunClient, nodes: int) -> Any:
 
 
 def _replace_submitits_handlers(on_sigterm: Any) -> None:
-    """submitit ignores SIGTERM, and ends the job at the warning that precedes the time limit."""
+    """Installs our signal handlers. submitit's ignore SIGTERM, and end the job at the warning of the time limit."""
     signal.signal(signal.SIGTERM, on_sigterm)
     signal.signal(signal.SIGUSR2, _on_time_limit_warning)
 
@@ -181,7 +186,10 @@ def allocate(request: JobRequest, partition: str, notify: Callable[[str], None])
 
 @contextlib.contextmanager
 def _cancelling_at_death(job: SubmittedJob) -> Iterator[None]:
-    """A job that waits in the queue has no holder yet. So a shell cancels it if its input ends without a line."""
+    """Cancels the job if this process dies within the block.
+
+    A job that waits in the queue has no holder yet. So a shell cancels it if its input ends without a line.
+    """
     scancel = ["scancel", *([f"--clusters={job.cluster}"] if job.cluster else []), job.job_id]
     argv = ["/bin/sh", "-c", 'read -r line || exec "$@"', "sh", *scancel]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True) as shell:
@@ -192,7 +200,10 @@ def _cancelling_at_death(job: SubmittedJob) -> Iterator[None]:
 
 
 def _check_srun(host: str, environ: Mapping[str, str]) -> None:
-    """The nodes connect to each srun of this machine, on other ports than the holder's. Raises LaunchError."""
+    """Raises LaunchError unless this machine can start a job step on `host`.
+
+    The nodes connect to each srun of this machine, on other ports than the holder's.
+    """
     options = ("--gres=none", NO_FABRIC, "--exact", *PROBE_OPTIONS)
     argv = helper_argv(site_allocation(environ), "sft-probe", [host], ["true"], *options)
     try:
@@ -208,7 +219,10 @@ def _check_srun(host: str, environ: Mapping[str, str]) -> None:
 
 
 def launch(request: JobRequest, client: RunClient) -> Any:
-    """Returns submitit's Job. Until that starts, a folder stands in for its runs, so that the commands find it."""
+    """Submits a job that runs `client`, and returns submitit's Job.
+
+    Until the job starts, a folder stands in for its runs, so that the commands find it.
+    """
     client = replace(client, placeholder=request.run_dir)
     job, handle = slurm_job.submit_callable(request, client, "slurm_ft.mesh.program_parent")
     paths = RunPaths(request.run_dir.replace("%j", job.job_id))
@@ -230,7 +244,10 @@ def client_address(partition: str) -> str:
 def _await_contact(
     request: JobRequest, job: SubmittedJob, tether: Tether, environ_file: Path, notify: Callable[[str], None]
 ) -> dict[str, str]:
-    """Returns the environment for job steps: the job's, with what its `setup` lines have changed."""
+    """Waits until the job has contacted this process. Raises LaunchError if it ends first.
+
+    Returns the environment for job steps: the job's, with what its `setup` lines have changed.
+    """
     has_ended = JobWatch(RunPaths(request.folder), job.job_id, notify, cluster=job.cluster)
     while not (tether.was_contacted and refreshed(environ_file).exists()):
         time.sleep(POLL_INTERVAL)

@@ -27,7 +27,7 @@ FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTER
 
 
 def program_argv(folder: Path) -> list[str]:
-    """The program is the user's, so it imports from the working directory and PYTHONPATH as usual."""
+    """Returns the command of the user's program, which imports from the working directory and PYTHONPATH as usual."""
     return [sys.executable, "-u", "-m", JOB_ENTRY, str(folder)]
 
 
@@ -49,7 +49,7 @@ def claim_file(folder: Path, parent: int) -> Path:
 
 
 def claim(file: Path) -> bool:
-    """Returns whether the caller is the first."""
+    """Creates a claim file, and returns whether the caller is the first to do so."""
     try:
         file.touch(exist_ok=False)
     except OSError as error:  # a full disk must not leave the job idle
@@ -58,7 +58,10 @@ def claim(file: Path) -> bool:
 
 
 def _ensure_result(folder: Path, code: int) -> None:
-    """Without a result, `job.result()` learns of the end only from Slurm's accounting, and never its cause."""
+    """Writes a failure as the job's result, if the program has left none and will not run again.
+
+    Without a result, `job.result()` learns of the end only from Slurm's accounting, and never its cause.
+    """
     job = OwnJob(os.environ).id
     if JobPaths(folder, job_id=job).result_pickle.exists():
         return

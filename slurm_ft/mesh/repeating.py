@@ -31,6 +31,7 @@ from slurm_ft.mesh.lifetime.own_job import OwnJob, with_job_variables
 from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, request_stop, stop_meshes_of_job
 from slurm_ft.mesh.lifetime.tether import PULSE_INTERVAL, Tether
 from slurm_ft.mesh.program_parent import claim, claim_file, run_program
+from slurm_ft.mesh.training.training_run import TrainingRun
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.takeover import end_job, release_dependents
 from slurm_ft.util.own_python import own_python
@@ -46,31 +47,35 @@ POLL_INTERVAL = 0.5
 
 @contextlib.contextmanager
 def repeating(allocation: Allocation) -> Iterator[None]:
-    """Wraps the program in the main thread. Raises SystemExit, which leaves submitit no result, if it is requeued."""
+    """Starts the program's successors, and requeues the job after the block if a training needs another one.
+
+    Use it in the main thread. Raises SystemExit, which leaves submitit no result, if the job is requeued.
+    """
     folder = Path(os.environ["SUBMITIT_FOLDER"])
     tether = Tether(allocation.address, folder)
     succession = claim_file(folder, os.getppid())
     _start_successors(allocation, tether.client, succession)
     if env.LOST_NODES in os.environ:
         await_ends(stop_meshes_of_job(EXIT_TRY_AGAIN, CLIENT_IS_GONE))
-    interruption = _ProgramStopper(allocation)
+    runs = allocation._training_runs  # the list grows as the program starts its meshes
+    stopper = _ProgramStopper(runs)
     try:
         yield
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue sends it, also to Slurm's commands
-        interruption.cancel()
+        stopper.cancel()
         while not claim(succession):  # this node was only cut off, and its exit would end the successor's job
             signal.pause()
-        if _requeue(allocation, interruption.has_struck):
+        if _requeue(allocation, runs, stopper.has_interrupted):
             raise SystemExit(EXIT_TRY_AGAIN)
 
 
 class _ProgramStopper:
     """Ends the program before the time limit, or once one of its trainings needs another job."""
 
-    def __init__(self, allocation: Allocation) -> None:
-        self.has_struck = False
-        self._runs = allocation._training_runs
+    def __init__(self, runs: list[TrainingRun]) -> None:
+        self.has_interrupted = False
+        self._runs = runs
         self._is_warned = False
         self._canceled = threading.Event()
         self.cancel = self._canceled.set
@@ -80,8 +85,14 @@ class _ProgramStopper:
     def _on_warning(self, number: int, frame: object) -> None:
         self._is_warned = True
 
+    def _must_stop(self) -> bool:
+        if not self._runs:  # nothing would continue in another job
+            return False
+        return self._is_warned or any(run.needs_another_job for run in self._runs)
+
     def _watch(self) -> None:
-        while not any(self._is_warned or run.needs_another_job for run in self._runs):
+        """Waits for a reason to stop. Then has all runs save, and interrupts a program that does not end by itself."""
+        while not self._must_stop():
             time.sleep(POLL_INTERVAL)
         why = SIGNALS[signal.SIGUSR2][0] if self._is_warned else "another mesh of the program needs a new job"
         runs = list(self._runs)
@@ -90,14 +101,15 @@ class _ProgramStopper:
         for run in runs:
             run.ended.wait()
         if not self._canceled.wait(UNWIND_GRACE):
-            self.has_struck = True
+            self.has_interrupted = True
             os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _requeue(allocation: Allocation, was_interrupted: bool) -> bool:
-    """Returns whether the job will run again, as it also does if Slurm has requeued it."""
-    runs = allocation._training_runs
-    unfinished = [run for run in runs if run.needs_another_job] or (runs if was_interrupted else [])
+def _requeue(allocation: Allocation, runs: list[TrainingRun], was_interrupted: bool) -> bool:
+    """Requeues the job if a run is unfinished. Returns whether it will run again, also if Slurm has requeued it."""
+    unfinished = [run for run in runs if run.needs_another_job]
+    if was_interrupted and not unfinished:
+        unfinished = runs
     session = Session("", allocation.job_id, allocation.hosts, task=srun_command.array_task(os.environ))
     if unfinished:
         policy = unfinished[-1].spec.policy
@@ -106,10 +118,12 @@ def _requeue(allocation: Allocation, was_interrupted: bool) -> bool:
             print_status(plan.message)
         return bool(plan.next)
     job = SlurmClient().job(session.allocation.slurm_id)
-    return isinstance(job, JobView) and job.restarts > int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    earlier_restarts = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    return isinstance(job, JobView) and job.restarts > earlier_restarts
 
 
 def _start_successors(allocation: Allocation, client: Client, succession: Path) -> None:
+    """Starts a successor on each of the last usable nodes. `succession` is the file that they compete for."""
     own = os.environ["SLURMD_NODENAME"]
     unusable = {own, *OwnJob(os.environ).lost(allocation.hosts)}
     job = srun_command.site_allocation(os.environ)
@@ -117,13 +131,15 @@ def _start_successors(allocation: Allocation, client: Client, succession: Path) 
     program = with_job_variables([*own_python(), "-u", "-m", __name__, *arguments], os.environ)
     options = ("--gres=none", srun_command.NO_FABRIC, "--exact", *srun_command.INDEPENDENT_TASKS)
     log = Path(client.pulse).with_name(f"{allocation.job_id}_holder.log")
-    for host in [host for host in allocation.hosts if host not in unusable][-SUCCESSORS:]:
+    usable = [host for host in allocation.hosts if host not in unusable]
+    for host in usable[-SUCCESSORS:]:
         argv = srun_command.helper_argv(job, "sft-successor", [host], program, *options, cpus=job.cpus_per_host)
         srun = start_detached(argv, srun_command.step_environment(os.environ, ""), log)
         threading.Thread(target=srun.wait, name="slurm-ft-successor", daemon=True).start()
 
 
 def main() -> None:
+    """Runs a successor: waits until the program is gone, and calls it again unless another process comes first."""
     address, port, greeting, pulse, lost_host, succession = sys.argv[1:]
     client = Client(address, int(port), greeting, pulse)
     job = OwnJob(os.environ)

@@ -42,7 +42,7 @@ RestoreHook = Callable[[Restore], object]
 
 
 def run_hook(hook: RestoreHook, spawned: ActorMesh, run: HookRun) -> None:
-    """Blocks, and raises unless the actors are restored."""
+    """Runs a restore hook once the actors are idle, and waits for its calls. Raises unless they are restored."""
     actors = spawned._with_region(spawned._region)
     actors._hook_run = run
     recreated = _handles(actors, run.recreated)
@@ -62,7 +62,7 @@ def _handles(actors: ActorMesh, indices: set[int]) -> list[ActorMesh]:
 
 
 def _await_idle(actors: list[ActorMesh]) -> None:
-    """Only the workers know whether a broadcast or a canceled call still runs."""
+    """Waits until the actors run no call. Only the workers know whether a broadcast or a canceled call still does."""
     for is_async in (False, True):  # the two kinds of calls have separate connections
         callers = [Caller(actor, "restore", {"async": is_async}, Options(), await_calls) for actor in actors]
         for future in [caller.call_one(actors[0]._record.number) for caller in callers]:

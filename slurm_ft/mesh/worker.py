@@ -38,6 +38,8 @@ from slurm_ft.util import call_inputs, search_path
 
 INTERRUPT = signal.SIGRTMIN + 6
 """The signal that cancels a sync call. The C library reserves the first few, and a rank the one before it."""
+MAX_CANCELLED = 4096
+"""How many IDs of canceled calls are kept. They pile up when calls finish before their cancellation arrives."""
 
 
 class _Cancelled(BaseException):
@@ -56,6 +58,8 @@ class _ConstructorFailed(Exception):
 
 
 class Worker:
+    """Holds the actors of one process, and executes the calls that arrive on its two connections."""
+
     def __init__(self, config: dict[str, Any]) -> None:
         self._config = config
         self._actors: dict[int, Any] = {}
@@ -130,14 +134,17 @@ class Worker:
         elif header["k"] == "call":
             self._call_async(header, payload)
         elif header["k"] == "cancel":
-            call = header["i"]
-            if len(self._cancelled) > 4096:  # IDs pile up when calls finish before their cancellation arrives
-                self._cancelled.clear()
-            self._cancelled.add(call)
-            if call in self._tasks:
-                self._tasks[call].cancel()
-            elif self._running == call:
-                signal.pthread_kill(self._main_thread, INTERRUPT)
+            self._cancel(header["i"])
+
+    def _cancel(self, call: int) -> None:
+        """Interrupts a running call, or marks it so that it is skipped when its turn comes."""
+        if len(self._cancelled) > MAX_CANCELLED:
+            self._cancelled.clear()
+        self._cancelled.add(call)
+        if call in self._tasks:
+            self._tasks[call].cancel()
+        elif self._running == call:
+            signal.pthread_kill(self._main_thread, INTERRUPT)
 
     def _call_async(self, header: Header, payload: bytes) -> None:
         """Starts an async call, or defers it while the main thread is still constructing its actor."""

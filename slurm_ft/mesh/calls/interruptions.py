@@ -31,6 +31,16 @@ class _Block(NamedTuple):
 
 @dataclass
 class _Interruption:
+    """A failure that has ended a process's training, or a call that may have been about to train.
+
+    Attributes:
+        cause: The description of the failure.
+        function: The name of the interrupted function, or None for a broadcast.
+        receipts: Show whether the program has looked at the errors of the interrupted calls.
+        was_in_block: Whether the process had entered `as_rank`.
+        has_trained_since: Whether it has entered `as_rank` again, in any function.
+    """
+
     cause: str
     function: str | None
     receipts: list[Receipt]
@@ -62,6 +72,7 @@ class Interruptions:
         return bool(self._inside)
 
     def on_entered(self, process: MeshProcess, number: int) -> None:
+        """Records that a process has entered `as_rank` in the call `number`, which may resume an interruption."""
         index = process.index
         if self._cancelled.get(index) == number:
             return
@@ -79,18 +90,19 @@ class Interruptions:
         self._inside.discard(index)
 
     def on_cancelled(self, index: int, call: Call) -> None:
-        """The failure that follows a cancellation in a block is no news to the program."""
+        """Records a cancellation. If it ends a block, the failure that follows is no news to the program."""
         self._cancelled[index] = call.number
         if self._has_entered(index, call):
             self.on_left(index)
 
     def on_success(self, index: int) -> None:
-        """A call that has failed outside of a block may have been no training, and the program has gone on."""
+        """Forgets a call that has failed outside of a block. It may have been no training, and the program went on."""
         earlier = self._open.get(index)
         if earlier and not earlier.was_in_block:
             self._open.pop(index, None)
 
     def on_error(self, index: int, call: Call, cause: str) -> None:
+        """Records a call that has failed in a process, if it has trained or may have been about to."""
         earlier = self._open.get(index)
         may_train = self.expects_training and (not self._functions or call.description in self._functions)
         if self._has_entered(index, call):
@@ -109,24 +121,26 @@ class Interruptions:
             self.on_error(process.index, oldest, cause)
 
     def dismiss(self, processes: Iterable[MeshProcess]) -> None:
-        """Follows a loss that the program has requested or accepted."""
+        """Forgets the interruptions of these processes, because the program has requested or accepted their loss."""
         for process in processes:
             self._open.pop(process.index, None)
 
     def clear(self) -> None:
-        """Follows an exception, by which the program knows that something has failed."""
+        """Forgets all interruptions, because an exception has told the program that something has failed."""
         self._open.clear()
 
-    def unhandled(self, has_handlers: bool) -> str:
-        """Returns the cause of an unhandled interruption, or ''.
+    def unhandled(self, has_handlers: bool) -> str | None:
+        """Returns the cause of an unhandled interruption, or None.
 
         Another function that has entered `as_rank` since may only evaluate the unfinished model. It counts as a resume
         if a failure handler can have told the program.
         """
-        found = [each for each in self._open.copy().values() if not (has_handlers and each.has_trained_since)]
+        found = list(self._open.copy().values())
+        if has_handlers:
+            found = [each for each in found if not each.has_trained_since]
         # A program that gives up at the first error need not look at those of the other replicas.
         if not found or any(each.is_checked for each in found):
-            return ""
+            return None
         return found[0].cause
 
     def _has_entered(self, index: int, call: Call) -> bool:

@@ -100,7 +100,7 @@ class CallRouter:
         if self.gate.is_needed or hook_run:
             self.gate.submit(CallRequest(None, list(region), header, payload, True, hook_run))
         else:
-            self._distribute(None, region, header, payload, True)
+            self._distribute(None, region, header, payload, wait=True)
 
     def spawn(self, record: ActorRecord, restorable: Restorable | None = None) -> None:
         """Creates an actor in its processes, now and after each restart."""
@@ -111,7 +111,7 @@ class CallRouter:
             return
         states = {index: self._state.processes[index].state for index in record.spawn_call.indices}
         up = [index for index, state in states.items() if state is ProcessState.UP]
-        self._distribute(record.spawn_call, up, record.header, record.payload, True)
+        self._distribute(record.spawn_call, up, record.header, record.payload, wait=True)
         for index, state in states.items():
             if state in TERMINAL_STATES:
                 self._give_up_call(record.spawn_call, index)
@@ -169,21 +169,26 @@ class CallRouter:
         """Creates the actors in a process that has just started, then sends its queued calls."""
         for record in self._actors.values():
             if process.index in record.spawn_call.ranks:
-                # The spawn call takes one response per process. Re-creating the actor later needs none.
-                awaited = process.index in record.spawn_call.waiting
-                # If that fails, so does the process, unless the actor never worked: it would take the others with it.
-                is_vital = process.index not in record.failed
-                header = record.header if awaited else {**record.header, "quiet": True, "vital": is_vital}
-                self._distribute(record.spawn_call if awaited else None, [process.index], header, record.payload, True)
+                self._create_actor(record, process.index)
         queue = process.queue
         process.queue = []
         for call, header, payload in queue:
             if call is None or process.index in call.waiting:
-                self._distribute(call, [process.index], header, payload, True)
+                self._distribute(call, [process.index], header, payload, wait=True)
         for call in self._startup_waiters:
             call.add_response(process.index, Response(PICKLED_NONE))
         self._startup_waiters = [call for call in self._startup_waiters if not call.done]
         self.gate.update_soon()
+
+    def _create_actor(self, record: ActorRecord, index: int) -> None:
+        """Sends an actor's spawn message to a process that has just started."""
+        if index in record.spawn_call.waiting:
+            self._distribute(record.spawn_call, [index], record.header, record.payload, wait=True)
+            return
+        # The spawn call takes one response per process. Re-creating the actor later needs none.
+        # If that fails, so does the process, unless the actor never worked: it would take the others with it.
+        header = {**record.header, "quiet": True, "vital": index not in record.failed}
+        self._distribute(None, [index], header, record.payload, wait=True)
 
     def on_lost(self, process: MeshProcess, failure: MeshFailure, error: LossError = SupervisionError) -> None:
         """Fails the calls in flight to a failed process. Queued calls wait for its replacement."""
@@ -213,11 +218,8 @@ class CallRouter:
             return
         call = self._state.processes[index].sent.pop(header["i"], None)
         remote_error = header if "error" in header else None
-        if remote_error is not None and (record := self._actors.get(header["i"])):
-            if not record.failed:  # the program need not look at `initialized`
-                what = f"{record.spawn_call.description} at {self._state.extent.point(index)}"
-                log.error("mesh %s: cannot create %s: %s", self._state.name, what, remote_error["error"])
-            record.failed.add(index)
+        if remote_error is not None and header["i"] in self._actors:  # an actor has the number of its spawn call
+            self._on_spawn_failed(self._actors[header["i"]], index, remote_error["error"])
         if call is not None:
             if remote_error is None:
                 self.interruptions.on_success(index)
@@ -226,6 +228,12 @@ class CallRouter:
             call.add_response(index, Response(payload, remote_error, slot.host))
         elif remote_error is not None and remote_error.get("quiet"):
             log.error("mesh %s: at %s: %s", self._state.name, self._state.extent.point(index), remote_error["error"])
+
+    def _on_spawn_failed(self, record: ActorRecord, index: int, error: str) -> None:
+        if not record.failed:  # the program need not look at `initialized`
+            what = f"{record.spawn_call.description} at {self._state.extent.point(index)}"
+            log.error("mesh %s: cannot create %s: %s", self._state.name, what, error)
+        record.failed.add(index)
 
     def fail_all(self) -> None:
         """Fails all outstanding calls because the mesh has stopped."""
@@ -326,12 +334,14 @@ class CallRouter:
         call = self._calls.get(header["i"])
         key = header["key"]
         members = set(header["of"])
-        failures = call.lost if call is not None else {}
-        lost = next((failures[member] for member in members if member in failures), None)
-        if call is None or lost is not None:
-            error = lost.report() if lost is not None else "the call has already completed or was canceled"
+        if call is None:
+            error = "the call has already completed or was canceled"
             self._state.send([index], {"k": "met", "key": key, "error": error})
             return
+        for member in members:
+            if member in call.lost:
+                self._state.send([index], {"k": "met", "key": key, "error": call.lost[member].report()})
+                return
         if key not in self._rendezvous:
             self._rendezvous[key] = Rendezvous(members)
             call.raw.add_done_callback(lambda _: self._rendezvous.pop(key, None))

@@ -100,7 +100,7 @@ class Runtime(abc.ABC):
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
         """Stops all workers: idle ones immediately, busy ones after `grace` seconds. `code` is the run's exit code."""
 
-    def _unhandled_failure(self) -> str:
+    def _unhandled_failure(self) -> str | None:
         return self.router.interruptions.unhandled(has_handlers=bool(self.handlers))
 
     def _fail_if_cut_short(self) -> bool:

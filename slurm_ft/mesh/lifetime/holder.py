@@ -48,13 +48,17 @@ def hold(client: Client, job_id: str, timeout: float | None = None) -> None:
             return
         except OSError:
             pulse = read_log(Path(client.pulse), 0)
-            is_cut_off = pulse != last_pulse or (bool(job_id) and isinstance(SlurmClient().job(job_id), Unreachable))
+            is_cut_off = pulse != last_pulse or _is_slurm_unreachable(job_id)  # this node, and not the client
             last_pulse = pulse
             if is_cut_off:
                 reached_at = time.monotonic()
             if time.monotonic() - reached_at > (timeout or UNREACHABLE_TIMEOUT):
                 return
             time.sleep(RETRY_INTERVAL)
+
+
+def _is_slurm_unreachable(job_id: str) -> bool:
+    return bool(job_id) and isinstance(SlurmClient().job(job_id), Unreachable)
 
 
 def main() -> None:

@@ -31,9 +31,14 @@ class OwnJob:
         return bool(self.lost([host]))
 
     def lost(self, hosts: Sequence[str]) -> list[str]:
-        """Slurm removes a node that is down from a job with --no-kill, and never gives it back."""
+        """Returns those of `hosts` that the job has lost.
+
+        Slurm removes a node that is down from a job with --no-kill, and never gives it back.
+        """
         job = self._slurm.job(self.id)
-        remaining = set(expand(job.nodelist) if isinstance(job, JobView) and job.nodelist else hosts)
+        remaining = set(hosts)
+        if isinstance(job, JobView) and job.nodelist:
+            remaining = set(expand(job.nodelist))
         return [host for host in hosts if host not in remaining or host in self._known_lost]
 
     def is_preempted(self) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from pathlib import Path
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder import job_record, lease
@@ -18,7 +17,10 @@ HEADLESS_TIMEOUT = 120.0
 
 
 def request_stop(files: RunPaths, code: int, why: str) -> bool:
-    """Returns whether it was written. `files` is from `RunPaths.mesh_files`, and gone once the mesh has ended."""
+    """Writes a stop request, and returns whether that has worked.
+
+    `files` is from `RunPaths.mesh_files`, and gone once the mesh has ended.
+    """
     with contextlib.suppress(OSError, RunFolderError):
         write_json(files.stop, {"code": code, "why": why})
         return True
@@ -26,22 +28,32 @@ def request_stop(files: RunPaths, code: int, why: str) -> bool:
 
 
 def stop_meshes_of_job(code: int, why: str) -> list[RunPaths]:
-    """Returns the runs of this process's job that were asked."""
-    record = job_record.find(os.environ["SLURM_JOB_ID"], os.environ)
-    folders = [stage.folder for stage in record.stages] if record else []
-    return [paths for paths in map(RunPaths, folders) if stop_mesh_in(paths, os.environ["SLURM_JOB_ID"], code, why)]
+    """Asks all training meshes of this process's job to stop, and returns their run folders."""
+    job_id = os.environ["SLURM_JOB_ID"]
+    record = job_record.find(job_id, os.environ)
+    if record is None:
+        return []
+    asked = []
+    for stage in record.stages:
+        paths = RunPaths(stage.folder)
+        if stop_mesh_in(paths, job_id, code, why):
+            asked.append(paths)
+    return asked
 
 
 def stop_mesh_in(paths: RunPaths, job_id: str, code: int, why: str) -> bool:
-    """Returns whether the job has a training mesh in this run folder."""
+    """Asks the job's training mesh in this run folder to stop. Returns whether there is one."""
     claim = lease.newest_if_readable(paths.lease)
     is_running = claim is not None and claim.ended is None and claim.job_id == job_id
-    folders: list[Path] = list(paths.secret.glob("mesh-*")) if is_running else []
+    if not is_running:
+        return False
+    folders = list(paths.secret.glob("mesh-*"))
     for folder in folders:
         request_stop(RunPaths(folder), code, why)
     return bool(folders)
 
 
 def await_ends(runs: Iterable[RunPaths]) -> None:
+    """Waits until each run has ended, or has been without a head for too long."""
     for paths in runs:
         lease.wait_for_end(paths.lease, HEADLESS_TIMEOUT, lease.RENEW)

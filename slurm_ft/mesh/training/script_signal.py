@@ -20,9 +20,7 @@ from slurm_ft.submit.time_limit import warning_would_kill
 
 def signal_for_run(environ: Mapping[str, str]) -> str:
     """Returns the run's `env.SIGNAL`, which sets its timer. Raises TryAgain if Slurm is unreachable."""
-    script = fetch_job_script(environ)
-    options = {**(script.options if script else {}), **options_from_environ(environ), **(typed_options(environ) or {})}
-    value = options.get("signal", "")
+    value = _sbatch_options(environ).get("signal", "")
     job_signal = parse_signal(value)
     if job_signal is None or not job_signal.batch:
         return value
@@ -32,3 +30,12 @@ def signal_for_run(environ: Mapping[str, str]) -> str:
     name = signal.Signals(job_signal.number).name
     log.warning("%s would end this job, so the mesh must stop earlier; remove --signal, which it does not need", name)
     return f"TERM@{job_signal.seconds}"  # what the job steps get when the batch script dies
+
+
+def _sbatch_options(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the job's options. The command line overrides the environment, which overrides the script."""
+    script = fetch_job_script(environ)
+    options = dict(script.options) if script else {}
+    options.update(options_from_environ(environ))
+    options.update(typed_options(environ) or {})
+    return options

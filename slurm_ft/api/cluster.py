@@ -77,7 +77,9 @@ class Cluster:
         has_sbatch = shutil.which("sbatch") is not None
         if kind == "slurm" and not has_sbatch:
             raise UsageError("sbatch is not on the PATH", 'log in to a cluster, or use Cluster("local")')
-        self.kind = ("slurm" if has_sbatch else "local") if kind == "auto" else kind
+        if kind == "auto":
+            kind = "slurm" if has_sbatch else "local"
+        self.kind = kind
         self._runs = Path(runs)
         self._setup = setup
         self._shared = shared

@@ -31,6 +31,7 @@ from slurm_ft.util.files import read_json
 
 POLL_SECONDS = 0.2
 FINAL_STATE_TIMEOUT = 5.0
+ERRORS_BY_EXIT_CODE = {kind.exit_code: kind for kind in (errors.TryAgain, errors.Permanent, errors.LaunchError)}
 
 
 class Run:
@@ -147,8 +148,7 @@ class Run:
         """
         code = self.wait(timeout)
         if code:
-            kinds = (errors.TryAgain, errors.Permanent, errors.LaunchError)
-            kind = next((kind for kind in kinds if kind.exit_code == code), errors.RunFailed)
+            kind = ERRORS_BY_EXIT_CODE.get(code, errors.RunFailed)
             message = "\n".join(exit_summary(self.paths, code)) or f"run ended with exit code {code}"
             raise kind(message, f"see `slurm-ft report {self.paths.root}`")
         if warning := lost_events_warning(self.paths, ledger_of(self.paths), code):
@@ -240,7 +240,7 @@ class Run:
         """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""
         gone = self._abandoned_check()
         last = False
-        while (start := self._since and liveness.session_start(self.paths, self._since)) is None:
+        while (start := self._session_start()) is None:
             if gone():
                 return
             yield [], None
@@ -248,6 +248,12 @@ class Run:
         while watch.code is None and not last:
             last = gone()  # check before reading, so that no final event is missed
             yield watch.poll(), watch.code
+
+    def _session_start(self) -> int | None:
+        """Returns the offset of this job's first event, or None if the job has not started the run yet."""
+        if not self._since:
+            return 0
+        return liveness.session_start(self.paths, self._since)
 
     def _await_final_state(self) -> None:
         """Waits for `state.json` to show the end. It lags the event log, and `status` reads it."""

@@ -27,7 +27,10 @@ BEGIN_TIMEOUT = 5.0
 
 
 class ProgramCheckpoints:
-    """The arguments are those of `SlurmFTJob.on_save`. `newest` is the last checkpoint that this object has written."""
+    """Calls the program's function when a checkpoint is due, and reports the result to the run.
+
+    The arguments are those of `SlurmFTJob.on_save`. `newest` is the last checkpoint that this object has written.
+    """
 
     def __init__(self, slots: Slots, callback: Callback, every: str, keep: int) -> None:
         self.newest: LastSave | None = None
@@ -38,7 +41,7 @@ class ProgramCheckpoints:
         resumed = last_save(slots.runtime.run.paths.root)
         self._last_step = resumed.step if resumed else None
         self._is_finite = True
-        self._answered = ""  # the ID of a request
+        self._answered: str | None = None  # the ID of a request
         slots.send_at_each_start(rank_reports.accept_requests, slots.runtime.tether.client, every, keep)
 
     @property
@@ -70,47 +73,66 @@ class ProgramCheckpoints:
     def save(self, step: int) -> None:
         """Calls the program's function, and raises what that raises. The result answers an open request."""
         request = self.request
-        checkpoint = ProgramCheckpoint(request.id if request else secrets.token_hex(6), step, bool(request))
-        reporters = [slot for slot in self._slots.live() if not request or slot.number in request.attempts]
-        reporters.sort(key=lambda slot: not self._moves_after(slot, checkpoint))  # a move counts only its own slot's
-        for slot in reporters[:1]:
+        if request:
+            checkpoint = ProgramCheckpoint(request.id, step, is_requested=True)
+        else:
+            checkpoint = ProgramCheckpoint(secrets.token_hex(6), step, is_requested=False)
+        reporters = self._reporters(checkpoint, request)
+        if reporters:
             with contextlib.suppress(SlurmFTError, TimeoutError):  # retention spares files older than this report
-                slot._call(rank_reports.begin, checkpoint).get(BEGIN_TIMEOUT)
+                reporters[0]._call(rank_reports.begin, checkpoint).get(BEGIN_TIMEOUT)
         try:
-            path = self._write(step)
+            path = self._write(step) or ""
         except Exception as error:
-            self._report(checkpoint, reporters, "", describe(error))
+            self._report(checkpoint, reporters, error=describe(error))
             raise
         self.newest = LastSave(step, path, time.time())
-        self._report(checkpoint, reporters, path, "")
+        self._report(checkpoint, reporters, path=path)
         while any(self._moves_after(slot, checkpoint) for slot in reporters):  # another step there would be lost
             time.sleep(POLL_INTERVAL)
+
+    def _reporters(self, checkpoint: ProgramCheckpoint, request: PendingSave | None) -> list[Slot]:
+        """Returns the slots through which a checkpoint can be reported, best first."""
+        slots = self._slots.live()
+        if request:
+            slots = [slot for slot in slots if slot.number in request.attempts]
+        # A planned move counts only the report of its own slot.
+        return sorted(slots, key=lambda slot: not self._moves_after(slot, checkpoint))
 
     def _moves_after(self, slot: Slot, checkpoint: ProgramCheckpoint) -> bool:
         """Returns whether this checkpoint is for a planned move of the slot, which has yet to leave its node."""
         move = self._slots.runtime.run_state.moves.current
-        return move is not None and (move.id, move.replica) == (checkpoint.id, slot.number) and not slot.lost.done()
+        if move is None or slot.lost.done():
+            return False
+        return move.id == checkpoint.id and move.replica == slot.number
 
-    def _write(self, step: int) -> str:
+    def _write(self, step: int) -> str | None:
+        """Calls the program's function. Returns the absolute path of the checkpoint, if the function names one."""
         if not self._is_finite:  # the program might overwrite its last good checkpoint
             raise RunFailed(NOT_FINITE)
         path = self._callback(step)
         if inspect.isawaitable(path):
             raise UsageError("the function of on_save has returned a future; it must wait for it, as with slot.race")
-        return absolute(os.fspath(path)) if isinstance(path, str | os.PathLike) else ""
+        return absolute(os.fspath(path)) if isinstance(path, str | os.PathLike) else None
 
-    def _report(self, checkpoint: ProgramCheckpoint, reporters: list[Slot], path: str, error: str) -> None:
-        """The first rank that responds counts as the writer."""
+    def _report(self, checkpoint: ProgramCheckpoint, reporters: list[Slot], path: str = "", error: str = "") -> None:
+        """Reports a checkpoint's result through one rank. The other ranks that were asked decline."""
         self._tried_at = time.monotonic()
         if checkpoint.is_requested:
             self._answered = checkpoint.id
-        for writer in [*reporters, *self._slots.live()]:
-            with contextlib.suppress(SlurmFTError):
-                writer._call(rank_reports.finish, checkpoint, path, error).get()
-                break
-        else:
+        writer = _finish_through_any([*reporters, *self._slots.live()], checkpoint, path, error)
+        if writer is None:
             log.warning("no node is left to record the checkpoint of step %d in the run", checkpoint.step)
             return
         for slot in reporters:
             if checkpoint.is_requested and slot is not writer:
                 slot._send(rank_reports.leave_to_others, checkpoint)
+
+
+def _finish_through_any(slots: list[Slot], checkpoint: ProgramCheckpoint, path: str, error: str) -> Slot | None:
+    """Sends the result to one slot after the other. Returns the first that responds, which counts as the writer."""
+    for slot in slots:
+        with contextlib.suppress(SlurmFTError):
+            slot._call(rank_reports.finish, checkpoint, path, error).get()
+            return slot
+    return None

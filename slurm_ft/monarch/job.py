@@ -85,8 +85,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         self._policy = policy or Policy()
         count = len(self._roles)
         if allocation is None:
-            slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
-            allocation = Allocation.here() if slurm else Allocation.local(count + spares)
+            allocation = _default_allocation(cluster, count + spares)
         if len(allocation.hosts) + allocation._shared_spares(spares) < count + spares:
             raise UsageError(
                 f"the job needs {count} nodes and {spares} spares, but the allocation has {len(allocation.hosts)}",
@@ -311,6 +310,12 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
     def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
         self._close(error)
+
+
+def _default_allocation(cluster: str, local_nodes: int) -> Allocation:
+    if cluster == "auto":
+        cluster = "slurm" if "SLURM_JOB_ID" in os.environ else "local"
+    return Allocation.here() if cluster == "slurm" else Allocation.local(local_nodes)
 
 
 def _check_arguments(meshes: Mapping[str, int], spares: int, policy: Policy | None) -> None:

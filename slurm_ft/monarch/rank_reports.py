@@ -28,7 +28,10 @@ class ProgramCheckpoint(NamedTuple):
 
 
 class _Requests:
-    """The client reads save requests from the run's events. Once it is gone, this refuses them, so that none waits."""
+    """Refuses save requests once the client is gone, so that the run does not wait for them.
+
+    Until then it only notes them: the client reads the requests from the run's events.
+    """
 
     def __init__(self, client: Client) -> None:
         self._latest = ""
@@ -59,12 +62,14 @@ _answered: set[str] = set()
 
 
 async def accept_requests(client: Client, every: str, keep: int) -> None:
+    """Tells the controller that the program can save."""
     progress.COMMANDS["save"] = _requests_of(client).receive
     pause.announce(pause.CHECKPOINT)
     progress.send("can_save", every=every, keep=keep)
 
 
 async def refuse_requests(client: Client) -> None:
+    """Makes this rank decline save requests, because the program is closing the job."""
     _requests_of(client).refuse()
 
 
@@ -73,14 +78,17 @@ async def report(step: int, loss: float | None, total_steps: int | None) -> None
 
 
 async def begin(checkpoint: ProgramCheckpoint) -> None:
+    """Reports that the program is about to write a checkpoint."""
     checkpoint.pending().announce()
 
 
 async def finish(checkpoint: ProgramCheckpoint, path: str, error: str) -> None:
+    """Reports the result of a checkpoint, with this rank as its writer."""
     _answered.add(checkpoint.id)
     await asyncio.to_thread(checkpoint.pending().finish, path, wrote=not error, error=error)
 
 
 async def leave_to_others(checkpoint: ProgramCheckpoint) -> None:
+    """Answers a save request whose result another rank has reported."""
     _answered.add(checkpoint.id)
     checkpoint.pending().finish(wrote=False)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import tempfile
@@ -32,20 +31,38 @@ def default_folder(allocation: Allocation) -> Path:
     if not (allocation.job_id or allocation.runs):
         return Path(tempfile.mkdtemp(prefix="slurm-ft-monarch-"))
     runs = allocation.runs or os.environ.get(env.RUNS) or "runs"
-    stem = f"{NAME}-{allocation.job_id or f'L{os.getpid()}'}"
+    job = allocation.job_id or f"L{os.getpid()}"
     may_exist = allocation.is_repeatable and bool(allocation.job_id)
-    folders = (Path(runs, stem if number == 1 else f"{stem}-{number}") for number in itertools.count(1))
-    folder = next(each for each in folders if each not in _taken and (may_exist or not RunPaths(each).spec.exists()))
+    folder = _first_free_folder(Path(runs), f"{NAME}-{job}", may_exist)
     _taken.add(folder)
     if is_requeued(allocation.environ or {}) and not may_exist:
         log.warning("SlurmFTJob starts a new run in %s in this requeued job; to continue one, pass folder", folder)
     return folder
 
 
+def _first_free_folder(runs: Path, stem: str, may_exist: bool) -> Path:
+    """Returns the first of `stem`, `stem-2` and so on that no other job of this program has.
+
+    Unless `may_exist`, it also skips the folders that contain a run.
+    """
+
+    def is_free(folder: Path) -> bool:
+        if folder in _taken:
+            return False
+        return may_exist or not RunPaths(folder).spec.exists()
+
+    folder = runs / stem
+    number = 1
+    while not is_free(folder):
+        number += 1
+        folder = runs / f"{stem}-{number}"
+    return folder
+
+
 def start_ranks(
     allocation: Allocation, paths: RunPaths, roles: tuple[str, ...], spares: int, policy: Policy
 ) -> ProcessMesh:
-    """Returns once the run's controller is up."""
+    """Starts a run with one rank for each entry of `roles`. Returns its mesh once the controller is up."""
     # The failures of different actors look alike to the controller, so only the budgets end a crash loop.
     policy = replace(policy, requeue=policy.requeue and allocation.is_repeatable, same_failures=0)
     shared = allocation._shared_spares(spares)

@@ -165,18 +165,20 @@ def _why_not_built(name: str, environ: Mapping[str, str]) -> str:
 def _platform_lines(platform: Platform) -> list[str]:
     if platform.missing:
         return [f"{platform.name}: {platform.missing}"]
-    features = ", ".join(item.name.lower() for item in Feature if item in platform.features and item.name)
+    features = _format_features(platform.features)
     versions = f" (driver {platform.driver}, collectives {platform.collectives})" if platform.driver else ""
     lines = [f"{platform.name}: {features}{versions}", *(f"{platform.name} {part}" for part in platform.parts)]
     for number, device in enumerate(platform.devices):
-        supported = (
-            ", ".join(item.name.lower() for item in Feature if item in device.features and item.name) or "no features"
-        )
+        supported = _format_features(device.features) or "no features"
         location = f" at {device.bus_id}" if device.bus_id else ""
         lines.append(
             f"{platform.name} device {number}{location}: {device.name}, {_format_size(device.bytes)}, {supported}"
         )
     return lines
+
+
+def _format_features(features: Feature) -> str:
+    return ", ".join(item.name.lower() for item in Feature if item in features and item.name)
 
 
 def _format_size(size: int) -> str:

@@ -37,9 +37,7 @@ def _with_prefix_in_constructor(original: Callable[..., Any]) -> Callable[..., A
     def make(executor: Any, folder: Any, **kwargs: Any) -> Any:
         if executor.name() == NAME:
             return executor(folder, **_pop_prefixed(kwargs))
-        return original(
-            executor, folder, **{name: value for name, value in kwargs.items() if not name.startswith(SLURM_FT_PREFIX)}
-        )
+        return original(executor, folder, **_without_own_parameters(kwargs))
 
     return make
 
@@ -49,7 +47,7 @@ def _with_prefix_in_updates(original: Callable[..., None]) -> Callable[..., None
         kwargs = {name: value for name, value in kwargs.items() if value is not None}
         if self.cluster != NAME:
             _reject_unknown(kwargs, SLURM_FT_PREFIX)
-            original(self, **{name: value for name, value in kwargs.items() if not name.startswith(SLURM_FT_PREFIX)})
+            original(self, **_without_own_parameters(kwargs))
             return
         _convert_deprecated_args(kwargs, self._deprecated_args)
         _reject_unknown(kwargs, SLURM_PREFIX)
@@ -60,6 +58,10 @@ def _with_prefix_in_updates(original: Callable[..., None]) -> Callable[..., None
         executor._internal_update_parameters(**executor._convert_parameters(shared), **parameters)
 
     return update
+
+
+def _without_own_parameters(kwargs: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in kwargs.items() if not name.startswith(SLURM_FT_PREFIX)}
 
 
 def _pop_prefixed(kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -75,7 +77,6 @@ def _reject_unknown(kwargs: Iterable[str], prefix: str) -> None:
     """Raises NameError, as AutoExecutor does, for an unknown parameter that starts with `prefix`."""
     known = SLURM_FT_PARAMETERS | SlurmExecutor._valid_parameters() | AutoExecutor._valid_parameters()
     names = [name for name in kwargs if name.startswith(prefix)]
-    if unknown := [
-        name for name in names if name.removeprefix(SLURM_FT_PREFIX).removeprefix(SLURM_PREFIX) not in known
-    ]:
+    unknown = [name for name in names if name.removeprefix(SLURM_FT_PREFIX).removeprefix(SLURM_PREFIX) not in known]
+    if unknown:
         raise NameError(f"Unknown arguments for executor {NAME!r}: {', '.join(unknown)}. Valid: {sorted(known)}")

@@ -40,14 +40,21 @@ def main() -> None:
 
 def _supervise(paths: RunPaths, placement: HeadLocation, spec: RunSpec, per_node: RunSpec | None = None) -> int:
     """Supervises the run until it ends. If the function turns out to use torchft, starts over with `per_node`."""
+    if per_node is None:
+        return _run(paths, placement, spec)
     marker = torchft_marker(paths.root)
-    if per_node is None or not marker.exists():
-        open_run(paths, spec)
-        code = supervise_run(paths, placement, spec=spec, requeues=False)
-        if per_node is None or code not in (EXIT_DONE, EXIT_FAILED) or not marker.exists():
+    if not marker.exists():
+        code = _run(paths, placement, spec)
+        must_start_over = code in (EXIT_DONE, EXIT_FAILED) and marker.exists()
+        if not must_start_over:
             return code
         shutil.rmtree(paths.root, ignore_errors=True)
-    return _supervise(paths, placement, per_node)
+    return _run(paths, placement, per_node)
+
+
+def _run(paths: RunPaths, placement: HeadLocation, spec: RunSpec) -> int:
+    open_run(paths, spec)
+    return supervise_run(paths, placement, spec=spec, requeues=False)
 
 
 if __name__ == "__main__":

@@ -101,7 +101,9 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         from slurm_ft.submitit_plugin.parameters import build_spec, check_nodes, per_node_parameters
 
         check_nodes(self.parameters)
-        layouts = [self.parameters, *filter(None, [per_node_parameters(self.parameters)])]
+        layouts = [self.parameters]
+        if per_node := per_node_parameters(self.parameters):
+            layouts.append(per_node)
         specs = [
             json.dumps(build_spec(layout, self.python, self.folder, self._settings).to_json()) for layout in layouts
         ]

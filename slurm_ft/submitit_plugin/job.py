@@ -88,16 +88,19 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
             status = self.run.status()
         except SlurmFTError:
             return JobState(super().state)
-        return JobState(self._slurm_state(status) or super().state, "" if status.started is None else status.state())
-
-    def _slurm_state(self, status: RunStatus) -> str:
-        """Maps the run's status to a Slurm state. Returns '' if only Slurm knows, as for a possible requeue."""
         if status.started is None:
-            return ""
+            return JobState(super().state)
+        slurm_state = self._slurm_state(status)
+        if slurm_state is None:
+            slurm_state = super().state
+        return JobState(slurm_state, status.state())
+
+    def _slurm_state(self, status: RunStatus) -> str | None:
+        """Maps a started run's status to a Slurm state. Returns None if only Slurm knows, as for a possible requeue."""
         if status.ended is None:
-            return "RUNNING" if self._is_supervised() else ""
+            return "RUNNING" if self._is_supervised() else None
         if not self.paths.result_pickle.exists():
-            return ""
+            return None
         return "FAILED" if status.ended else "COMPLETED"
 
     def _is_supervised(self) -> bool:

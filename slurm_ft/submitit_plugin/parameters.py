@@ -72,7 +72,10 @@ def signal_delay(parameters: Mapping[str, Any], settings: config.Settings) -> in
     needed = math.ceil(timeouts["save-within"] + timeouts["stop"] + REQUEUE_SECONDS)
     delay = int(parameters.get("signal_delay_s", needed))
     minutes = parameters.get("time", 5)
-    return min(delay, max(1, (60 * minutes - STARTUP_SECONDS) // 2)) if isinstance(minutes, int) else delay
+    if not isinstance(minutes, int):
+        return delay
+    half_of_job = (60 * minutes - STARTUP_SECONDS) // 2
+    return min(delay, max(1, half_of_job))
 
 
 def settings_for_job(parameters: Mapping[str, Any], settings: config.Settings) -> JobSettings:
@@ -80,8 +83,8 @@ def settings_for_job(parameters: Mapping[str, Any], settings: config.Settings) -
     return job_settings(_applicable(parameters, settings), _own_options(parameters), os.environ)
 
 
-def describe_defaults(parameters: Mapping[str, Any], settings: config.Settings) -> str:
-    """Says which sbatch options the settings add to the job and which they leave out, or returns '' if neither."""
+def describe_defaults(parameters: Mapping[str, Any], settings: config.Settings) -> str | None:
+    """Says which sbatch options the settings add to the job and which they leave out, or returns None if neither."""
     applied = settings_for_job(parameters, settings).options()
     offered = job_settings(settings, _own_options(parameters), os.environ).options()
     left_out = {name: value for name, value in offered.items() if name not in applied}
@@ -92,7 +95,7 @@ def describe_defaults(parameters: Mapping[str, Any], settings: config.Settings) 
         parts.append(
             f"left out {_format_options(left_out)}, because the job names another partition or its own resources"
         )
-    return f"defaults from `slurm-ft config`: {'; '.join(parts)}" if parts else ""
+    return f"defaults from `slurm-ft config`: {'; '.join(parts)}" if parts else None
 
 
 def _format_options(options: Mapping[str, str]) -> str:
@@ -141,11 +144,9 @@ def default_minutes(parameters: Mapping[str, Any], settings: config.Settings) ->
 
 def per_node_parameters(parameters: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Returns the parameters to switch to if the function uses torchft, or None if the layout is fixed."""
-    return (
-        None
-        if _has_replica_layout(parameters) or parameters.get("nodes", 1) == 1
-        else {**REPLICA_DEFAULTS, **parameters}
-    )
+    if _has_replica_layout(parameters) or parameters.get("nodes", 1) == 1:
+        return None
+    return {**REPLICA_DEFAULTS, **parameters}
 
 
 def _has_replica_layout(parameters: Mapping[str, Any]) -> bool:
@@ -169,28 +170,14 @@ def build_spec(
 
 
 def _own_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunSpec:
+    """Returns the RunSpec for an executor's parameters, without the settings."""
     nodes = parameters.get("nodes", 1)
     # Hang detection is off without a layout: independent tasks may be silent and finish hours apart.
     defaults = {} if _has_replica_layout(parameters) else {"nodes_per_replica": nodes, "hang_after": 0}
     values = {**REPLICA_DEFAULTS, **BUDGETS, **defaults, **parameters}
     replica_nodes = values["nodes_per_replica"]
-    policy = Policy(
-        requeue=False,  # submitit_results.py decides, because a task may have used up max_num_timeout
-        min_replicas=values["min_replicas"],
-        in_place=Budget(values["restarts_in_place"], _POLICY.in_place.seconds),
-        step=Budget(values["restarts_by_step"], _POLICY.step.seconds),
-        hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
-        **{name: values[name] for name in POLICY_PARAMETERS if name in values},
-    )
-    flags = [
-        flag
-        for flag, enabled in (
-            (SINGLE_REPLICA, per_node_parameters(parameters)),
-            (ONE_LOG, values.get("stderr_to_stdout")),
-        )
-        if enabled
-    ]
-    command = (*shlex.split(python), "-u", "-m", "slurm_ft.submitit_plugin.task", str(folder), *flags)
+    policy = _own_policy(parameters, values)
+    command = (*shlex.split(python), "-u", "-m", "slurm_ft.submitit_plugin.task", str(folder), *_task_flags(parameters))
     ranks = max(1, values.get("ntasks_per_node") or 1)
     # On submitit's signal, task 0 calls `checkpoint` and pickles the function for the requeued job.
     replica = ReplicaSpec(command, replica_nodes, ranks, save_signal=f"SIG{SlurmFTJobEnvironment.USR_SIG}")
@@ -205,6 +192,27 @@ def _own_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) ->
         policy=policy,
         host=host,
     )
+
+
+def _own_policy(parameters: Mapping[str, Any], values: Mapping[str, Any]) -> Policy:
+    """Returns the policy for an executor's parameters. `values` are the parameters with their defaults."""
+    return Policy(
+        requeue=False,  # submitit_results.py decides, because a task may have used up max_num_timeout
+        min_replicas=values["min_replicas"],
+        in_place=Budget(values["restarts_in_place"], _POLICY.in_place.seconds),
+        step=Budget(values["restarts_by_step"], _POLICY.step.seconds),
+        hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
+        **{name: values[name] for name in POLICY_PARAMETERS if name in values},
+    )
+
+
+def _task_flags(parameters: Mapping[str, Any]) -> list[str]:
+    flags = []
+    if per_node_parameters(parameters):
+        flags.append(SINGLE_REPLICA)
+    if parameters.get("stderr_to_stdout"):
+        flags.append(ONE_LOG)
+    return flags
 
 
 def check_nodes(parameters: Mapping[str, Any]) -> None:

@@ -50,7 +50,10 @@ POLL_INTERVAL = 0.05
 
 
 def needs_checkpoint(function: Any) -> bool:
-    """Returns False also for a method that is known to return the same call, like that of the Hydra launcher."""
+    """Returns whether a retry should run what the function's `checkpoint` method returns.
+
+    It need not if the method is known to return the same call, like that of the Hydra launcher.
+    """
     has_method = callable(getattr(function, "checkpoint", None))
     return has_method and not getattr(function, "checkpoint_repeats_call", False)
 
@@ -86,7 +89,7 @@ class Retry:
         nccl_errors.failed.subscribe(self._on_lost_peer)
 
     def _record_start(self) -> bool:
-        """Returns whether this job's previous attempt has ended without a result of the method."""
+        """Records this attempt. Returns whether the job's previous one has ended without a result of the method."""
         requeues = os.environ.get("SLURM_RESTART_COUNT", "0")
         private.make_folder(self._folder)
         started = [int(file.stem.partition("-")[2]) for file in self._folder.glob(f"{requeues}-*.started")]
@@ -105,6 +108,7 @@ class Retry:
         return handle
 
     def _watch_function(self) -> None:
+        """Wraps the submitted function, to learn whether it has returned, failed or lost a peer."""
         run_function = self._submission.result
 
         def run() -> Any:
@@ -155,12 +159,13 @@ class Retry:
         return not self._has_ended and self._claim()
 
     def _delay(self) -> float:
-        """The method is written for task 0."""
+        """Returns how long this task waits for its turn. Task 0 goes first, because the method is written for it."""
         if self._is_alone:
             return 0.0
         return TURN if self._rank == 0 else 2 * TURN
 
     def _claim(self) -> bool:
+        """Takes the right to call the method. Returns False if another task has it."""
         try:
             self._claim_file.touch(exist_ok=False)
         except OSError:
@@ -168,12 +173,16 @@ class Retry:
         return True
 
     def _on_interrupt(self, *_: object) -> None:
-        """As in submitit, the function does not continue: the method may have taken its state apart."""
+        """Calls the method in the main thread, and exits.
+
+        As in submitit, the function does not continue: the method may have taken its state apart.
+        """
         self._call()
         if not self._has_ended and not self._has_lost_peer:
             sys.exit(-1)
 
     def _call(self) -> None:
+        """Stores the method's result, at most once. A failure only causes a warning."""
         with self._call_lock:
             if self._called.is_set():
                 return
@@ -187,6 +196,7 @@ class Retry:
                 self._called.set()
 
     def _store(self) -> None:
+        """Calls the method, and pickles its result for the next attempt in place of the earlier ones."""
         earlier = list(self._folder.glob("*.pkl"))
         file = self._folder / f"{self._attempt}.pkl"
         may_be_independent = self._may_be_independent()  # the method may destroy the process group
@@ -207,7 +217,10 @@ class Retry:
 
 
 def _follows_lost_peer(error: BaseException) -> bool:
-    """Judges the first error of a chain: the function may wrap it, or run into a collective while it cleans up."""
+    """Returns whether an exception was caused by a lost peer.
+
+    The first error of its chain decides: the function may wrap it, or run into a collective while it cleans up.
+    """
     while error.__context__ is not None:
         error = error.__context__
     return known_errors.LOST_CONTACT.search("".join(traceback.format_exception_only(error))) is not None

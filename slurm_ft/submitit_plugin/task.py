@@ -100,8 +100,11 @@ def _patch_export() -> None:
 
 def _is_result_pickling_error(error: Exception) -> bool:
     """Returns whether `error` came from pickling the function's return value."""
-    names = [frame.name for frame in traceback.extract_tb(error.__traceback__)]
-    return next((name for name in names[1:] if name != "process_job"), "") == "cloudpickle_dump"
+    callees = traceback.extract_tb(error.__traceback__)[1:]  # the first frame is that of `main`
+    for frame in callees:
+        if frame.name != "process_job":
+            return frame.name == "cloudpickle_dump"
+    return False
 
 
 if __name__ == "__main__":

@@ -76,7 +76,10 @@ def _last_stop(run: str) -> Mapping[str, Any]:
 
 
 class WarningSignal:
-    """Create it in the main thread. `terms` is the file that lets the batch step requeue the same call."""
+    """Delays submitit's signal handler until the task is between two updates.
+
+    Create it in the main thread. `terms` is the file that lets the batch step requeue the same call.
+    """
 
     def __init__(self, signum: int, terms: Path) -> None:
         self._signum = signum
@@ -86,7 +89,7 @@ class WarningSignal:
         self._ended = threading.Event()
 
     def install(self, handler: Callable[..., None] | None) -> None:
-        """Takes submitit's handler in task 0. In the other tasks it only logs, and so needs no care."""
+        """Wraps submitit's `handler` in task 0. The other tasks pass None: theirs only logs, and so needs no care."""
         trigger.accept_deferred_signal(self._send if handler else self._send_at_once)
         if handler:
             updates.watch()
@@ -102,6 +105,7 @@ class WarningSignal:
             self._ended.wait()  # the agent limits this to the timeout `jit`
 
     def _handle(self, handler: Callable[..., None], *arguments: object) -> None:
+        """Runs submitit's handler if that is safe now, and otherwise has the signal sent again later."""
         if updates.call_after_block(self._send_at_once):
             return
         if self._is_busy():
@@ -120,7 +124,10 @@ class WarningSignal:
             self._ended.set()
 
     def _is_busy(self) -> bool:
-        """A script may never end the phase `checkpoint`, so only a signal that can be done without waits for that."""
+        """Returns whether the signal must wait for an optimizer step or a checkpoint.
+
+        A script may never end the phase `checkpoint`, so only a signal that can be done without waits for that.
+        """
         saver = local_saver()
         is_saving = progress.current_phase() == "checkpoint" or bool(saver and saver.answering)
         return updates.is_in_optimizer() or (self._is_deferred and is_saving)

@@ -2,54 +2,161 @@
 
 from __future__ import annotations
 
-import itertools
 import os
-import re
-import shlex
-import shutil
-import sys
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from slurm_ft.agent.launchers import check_launcher
-from slurm_ft.cli import run, validation
+from slurm_ft.cli import run
 from slurm_ft.cli.common import current_settings, is_explicit, warn
+from slurm_ft.cli.script_options import (
+    UNKNOWN_OPTIONS,
+    is_computed,
+    parse_run_line,
+    surroundings_of,
+)
+from slurm_ft.cli.script_size import SIZE_OPTIONS, needed_nodes, scaled_totals
+from slurm_ft.cli.script_validation import check_first_run, check_resume, check_titan_command
 from slurm_ft.cli.spec_options import folder_name
 from slurm_ft.cli.timeout_option import given_timeouts
-from slurm_ft.controller.earlier_jobs import check_same_training
-from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.errors import UsageError
-from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder import naming
-from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_named_timeouts, with_settings
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.job_signals import NO_SIGNAL
 from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit import arrays, queue_folder, srun_options
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, job_settings, parse_arguments, sbatch_value
-from slurm_ft.submit.layout import ScriptSize, nodes_for_script
-from slurm_ft.submit.program_checks import check_before_queue, check_dashes, script_of
 from slurm_ft.submit.script_submission import ScriptSubmission, missing_options
-from slurm_ft.submit.scripts import prologue, run_line, sbatch_lines, shell
+from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.script_checks import check_launch, script_warnings, submission_warnings
-from slurm_ft.submit.scripts.wrappers import find_launcher, requested_nodes
-from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import warning_seconds
-from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
 IGNORED_SETTINGS = ("setup", "sbatch_args")
-"""A script has its own."""
-SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
+"""The settings that do not apply to a script, which has its own setup lines and sbatch options."""
+
+
+class ScriptJob(NamedTuple):
+    """The sbatch call for a script. The folder and the node count of its run are None if only the job can tell."""
+
+    request: ScriptSubmission
+    run_dir: str | None
+    nodes: int | None
+
+
+@dataclass(frozen=True)
+class _ScriptRun:
+    """What is known of a script's first `slurm-ft run` at submission.
+
+    Attributes:
+        given: Its options from all sources. None stands for a value that is known only in the job.
+        program: Its command, without a leading srun.
+        nodes: The number of nodes that it needs, or None if that is unknown.
+        is_resized: Whether the command line of `submit` changes its size.
+    """
+
+    given: dict[str, Any]
+    program: tuple[str, ...]
+    nodes: int | None
+    is_resized: bool
+
+
+def build_submission(script: Script, options: dict[str, Any]) -> ScriptJob:
+    """Returns the sbatch call for a script and the options of `submit`, and prints warnings about it.
+
+    Raises UsageError if the script is certain to fail at its `slurm-ft run`.
+    """
+    script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
+    if options["setup"]:
+        raise UsageError("--setup cannot be used with your own sbatch script", f"put the line into {script.path}")
+    typed = _typed_options(options)
+    first_run = _read_run(script, typed)
+    given = first_run.given
+    script_args = tuple(options["command"][1:])
+
+    overrides = _sbatch_overrides(script, options, first_run)
+    warning = _warning_seconds(given)
+    arguments = (*missing_options(script, warning), *overrides)
+    job_script = replace(script, options=scripts.options_with(script, overrides))
+
+    refuse_expedite(job_script.options)
+    launch_warning = check_launch(job_script)
+    ranks = given.get("ranks_per_node", sbatch_lines.gpus_per_node(job_script.options))
+    if first_run.program and ranks:
+        check_launcher(ReplicaSpec(first_run.program, given.get("nodes_per_replica") or 1, ranks))
+    job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
+    warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(job_script)
+    warnings += check_first_run(job_script, given, may_refuse=not options["dry_run"])
+    if first_run.program and ranks:
+        check_titan_command(script, first_run.program, script_args, ranks, given)
+
+    name = given.get("name") or folder_name(script.name)
+    run_dir = _plain_run_dir(job_script, given, options, name)
+    queued = _queue_folder(run_dir, given, options["runs"], name)
+    array_warning = arrays.check(job_options, run_dir or given.get("run_dir") or queued, options["chain"])
+    warn(*warnings, launch_warning, array_warning)
+    if run_dir:
+        check_resume(script, run_dir, first_run.program, bool(given.get("force_resume")))
+
+    run_argv = _run_argv(typed)
+    # An exclusive job gets all GPUs, however few it requests.
+    may_get_more_gpus = "exclusive" in script.options and "gpus_per_node" in typed
+    if may_get_more_gpus and ranks and "ranks_per_node" not in given:
+        run_argv.append(f"--ranks-per-node={ranks}")
+    request = ScriptSubmission(script, arguments, script_args, tuple(run_argv), warning=warning, queue_folder=queued)
+    return ScriptJob(request, run_dir, first_run.nodes)
+
+
+def _typed_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options that are set on the command line, and not by a setting or a default."""
+    parameters = click.get_current_context().command.params
+    return {item.name: options[item.name] for item in parameters if item.name and is_explicit(item.name)}
+
+
+def _read_run(script: Script, typed: dict[str, Any]) -> _ScriptRun:
+    """Merges the run's options: the `typed` ones override its own line, which overrides the `# SLURM_FT` lines."""
+    in_comments = run.parse_options(script.run_args, f"{script.path}, # SLURM_FT lines")
+    on_line, program = parse_run_line(script)
+    if run_line.has_alternatives(script.text) and "nodes" in script.options:  # the job may run another line
+        on_line |= dict.fromkeys(SIZE_OPTIONS.intersection(on_line))
+    in_script = in_comments | on_line
+    given = in_script | typed
+    is_resized = not SIZE_OPTIONS.isdisjoint(typed)
+    nodes = needed_nodes(script, given, is_resized, script_spares=in_script.get("spares") or 0)
+    if detect_launcher(program) == "srun":
+        srun, program = srun_syntax.split(program[1:], unexpanded=True)
+        srun_options.check(srun, program)
+        given.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
+    return _ScriptRun(given, program, nodes, is_resized)
+
+
+def _sbatch_overrides(script: Script, options: dict[str, Any], first_run: _ScriptRun) -> tuple[str, ...]:
+    """Returns the sbatch options that the command line, the settings and the run's size add to the script's own."""
+    typed = typed_sbatch_options(options)
+    own = {**script.options, **typed, **parse_arguments(options["sbatch_args"])}
+    site = job_settings(current_settings().without(IGNORED_SETTINGS), own, os.environ)
+    requested = {name: str(value) for name, value in (site.named | typed).items() if value}
+    if "job-name" not in script.options:
+        requested["job-name"] = script.path.name  # sbatch's default
+    keeps_own_size = "nodes" in script.options and not first_run.is_resized
+    if first_run.nodes and not keeps_own_size:
+        requested["nodes"] = str(first_run.nodes)
+        requested |= scaled_totals(script, first_run.nodes)
+    if uneven := sbatch_lines.uneven_gpus({**script.options, **requested}):
+        raise UsageError(
+            f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N"
+        )
+    named = [f"--{name}={value}" for name, value in requested.items()]
+    return (*named, *options["sbatch_args"])
 
 
 def typed_sbatch_options(options: dict[str, Any]) -> dict[str, str]:
@@ -65,198 +172,47 @@ def typed_sbatch_options(options: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def build_submission(script: Script, options: dict[str, Any]) -> tuple[ScriptSubmission, str, int | None]:
-    """Returns the sbatch call for a script. If they are known, also its run folder and its node count.
-
-    Raises UsageError if the script is certain to fail at its `slurm-ft run`.
-    """
-    context = click.get_current_context()
-    script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
-    if options["setup"]:
-        raise UsageError("--setup cannot be used with your own sbatch script", f"put the line into {script.path}")
-    typed = {item.name for item in context.command.params if item.name and is_explicit(item.name)}
-    argv = [
-        arg for item in run.run_command.params if item.name in typed for arg in _to_argv(item, options[item.name or ""])
-    ]
-    lines = run.parse_options(script.run_args, f"{script.path}, # SLURM_FT lines")
-    own, program = _parse_run_line(script)
-    if run_line.has_alternatives(script.text) and "nodes" in script.options:
-        own = {name: None if name in SIZE_OPTIONS else value for name, value in own.items()}
-    effective = lines | own | {name: options[name] for name in typed}
-    nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS), (lines | own).get("spares") or 0)
-    if detect_launcher(program) == "srun":
-        srun, program = srun_syntax.split(program[1:], unexpanded=True)
-        srun_options.check(srun, program)
-        effective.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
-    typed_options = typed_sbatch_options(options)
-    own_options = {**script.options, **typed_options, **parse_arguments(options["sbatch_args"])}
-    site = job_settings(current_settings().without(IGNORED_SETTINGS), own_options, os.environ)
-    requested: dict[str, str | int] = {name: value for name, value in (site.named | typed_options).items() if value}
-    requested |= {} if "job-name" in script.options else {"job-name": script.path.name}  # sbatch's default
-    if nodes and ("nodes" not in script.options or typed & SIZE_OPTIONS):
-        requested |= {"nodes": nodes, **_scaled_totals(script, nodes)}
-    uneven = sbatch_lines.uneven_gpus({**script.options, **{name: str(value) for name, value in requested.items()}})
-    if uneven:
-        raise UsageError(
-            f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N"
-        )
-    named = [f"--{name}={value}" for name, value in requested.items()]
-    warning = _warning_seconds(effective)
-    overrides = (*named, *options["sbatch_args"])
-    arguments = (*missing_options(script, warning), *overrides)
-    effective_script = replace(script, options=scripts.options_with(script, overrides))
-    refuse_expedite(effective_script.options)
-    launch = check_launch(effective_script)
-    ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
-    if program and ranks:
-        check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
-    job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
-    warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
-    warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
-    if program and ranks:
-        _check_titan_in_script(script, program, options["command"][1:], ranks, effective)
-    name = effective.get("name") or folder_name(script.name)
-    run_dir = _plain_run_dir(effective_script, effective, options, name)
-    if run_dir and (effective.get("run_dir") or effective.get("runs")):
-        queued = run_dir
-    else:
-        is_per_task = naming.differs_by_task(effective.get("run_dir") or "%j")
-        queued = queue_folder.default(options["runs"], name, is_per_task)
-    warn(*warnings, launch, arrays.check(job_options, run_dir or effective.get("run_dir") or queued, options["chain"]))
-    only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
-    if run_dir:
-        _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
-    if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
-        argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
-    request = ScriptSubmission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
-    return replace(request, queue_folder=queued), run_dir, nodes
-
-
-def _warning_seconds(effective: dict[str, Any]) -> int:
+def _warning_seconds(given: dict[str, Any]) -> int:
     """Returns how early the script's run must be warned of the time limit, as far as its timeouts are known."""
-    timeouts = given_timeouts({**effective, "timeouts": effective.get("timeouts") or ()})
+    timeouts = given_timeouts({**given, "timeouts": given.get("timeouts") or ()})
     own = RunSpec("script", ReplicaSpec(()), policy=with_named_timeouts(Policy(), timeouts))
-    given = [SETTINGS[name].field for name in timeouts]
-    return warning_seconds(with_settings(own, current_settings(), os.environ, given).policy)
+    fields = [SETTINGS[name].field for name in timeouts]
+    return warning_seconds(with_settings(own, current_settings(), os.environ, fields).policy)
 
 
-def _plain_run_dir(script: Script, effective: dict[str, Any], options: dict[str, Any], name: str) -> str:
-    """Returns the folder of the script's first run if it is plain to see, or ''. The job is not bound by it."""
+def _plain_run_dir(script: Script, given: dict[str, Any], options: dict[str, Any], name: str) -> str | None:
+    """Returns the folder of the script's first run, or None unless it is plain to see. The job is not bound by it."""
     if is_explicit("run_dir"):
         return os.path.abspath(str(options["run_dir"]))
     line = run_line.first_run_line(script.text)
-    is_computed = any(effective.get(option, "") is None for option in ("", "run_dir", "runs", "name"))
-    if line is None or is_computed or run_line.has_alternatives(script.text):
-        return ""
-    runs = os.path.abspath(options["runs"]) if is_explicit("runs") else effective.get("runs", options["runs"])
-    folder = effective.get("run_dir") or f"{runs}/{name}-%j"
-    directory = "/" if os.path.isabs(folder) else _surroundings(script, line).directory
-    return "" if directory is None or folder.startswith("~") else os.path.abspath(Path(directory, folder))
+    if line is None or is_computed(given, (UNKNOWN_OPTIONS, "run_dir", "runs", "name")):
+        return None
+    if run_line.has_alternatives(script.text):
+        return None
+    runs = os.path.abspath(options["runs"]) if is_explicit("runs") else given.get("runs", options["runs"])
+    folder = given.get("run_dir") or f"{runs}/{name}-%j"
+    directory = "/" if os.path.isabs(folder) else surroundings_of(script, line).directory
+    if directory is None or folder.startswith("~"):
+        return None
+    return os.path.abspath(Path(directory, folder))
 
 
-def _surroundings(script: Script, line: run_line.RunLine) -> prologue.ScriptSurroundings:
-    return prologue.of_run(script.options, _commands_before(script, line.command), line.command)
+def _queue_folder(run_dir: str | None, given: dict[str, Any], runs: str, name: str) -> str:
+    """Returns the folder that stands for the run until its job starts."""
+    is_chosen_by_user = given.get("run_dir") or given.get("runs")
+    if run_dir and is_chosen_by_user:
+        return run_dir
+    is_per_task = naming.differs_by_task(given.get("run_dir") or "%j")
+    return queue_folder.default(runs, name, is_per_task)
 
 
-def _commands_before(script: Script, last: shell.Command) -> Iterator[shell.Command]:
-    return itertools.takewhile(lambda command: command != last, shell.commands(script.text))
-
-
-def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> list[str]:
-    """Makes the checks of the script's first `slurm-ft run`, as far as they are possible now. Returns warnings."""
-    line = run_line.first_run_line(script.text)
-    if line is None:
-        return []
-    surroundings = _surroundings(script, line)
-    program = line.command.argv[line.command.argv.index("--") + 1 :]
-    srun: dict[str, str] | None = None
-    if detect_launcher(program) == "srun":
-        srun, program = srun_syntax.split(program[1:], unexpanded=True)
-    command = program if srun is None or not program else ("srun", *program)
-    nodes = None if run_line.has_alternatives(script.text) else _certain_nodes(script)
-    validation.check_run_line(run.run_command, given, command, nodes, surroundings)
-    is_elsewhere = any("container" in name or name == "chdir" for name in srun or ())
-    has_image = "image" in given or "SLURM_FT_IMAGE" in surroundings.mentioned
-    if is_elsewhere or has_image or current_settings().defaults().get("image"):
-        return []
-    # A variable may have been assigned in a branch that the job does not take.
-    program_file = script_of(program) or ""
-    is_literal = program_file in (word.strip("\"'") for word in line.program)
-    has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
-    may_have_other_variables = has_unknown_options or "export" in (srun or ())
-    is_known_titan = program[:1] == ("titan",) and not may_have_other_variables
-    if is_known_titan and _has_these_packages(script, line.command, given.get("environment", ())):
-        check_titan_versions(ReplicaSpec(program), script.options, is_dry_run=not may_refuse)
-    return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
-
-
-def _has_these_packages(script: Script, command: shell.Command, variables: Sequence[str] | None) -> bool:
-    """Whether a `run` command certainly has this process's Python and packages. `variables` are its `--env`."""
-    found = shutil.which(command.argv[0])
-    is_this_installation = found is not None and os.path.realpath(found) == os.path.realpath(sys.argv[0])
-    if not is_this_installation or command.conditional or variables is None:
-        return False
-    text = " ".join((command.preceding_text, command.before, *variables))
-    return prologue.keeps_packages(script.options, _commands_before(script, command), text)
-
-
-def _certain_nodes(script: Script) -> int | None:
-    """Returns the size of the job, unless Slurm may choose it."""
-    is_implied = not script.options.keys().isdisjoint({"ntasks", "gpus", "nodelist", "nodefile"})
-    nodes = script.options.get("nodes", "" if is_implied else "1")
-    return (int(nodes) or None) if nodes.isdecimal() else None
-
-
-def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:
-    """Check what is known before the script runs; its `slurm-ft run` checks the rest. Raises RunFolderError."""
-    if run_dir.endswith("-%j"):
-        warn_if_name_reused(Path(run_dir).parent, Path(run_dir).name.removesuffix("-%j"))
-    elif program and _is_literal(program):
-        check_same_training(RunPaths(run_dir), RunSpec("script", ReplicaSpec(program), force_resume=force))
-
-
-def _is_literal(program: tuple[str, ...]) -> bool:
-    """Whether the shell's expansions cannot change which training this command runs."""
-    name = program_of(program)
-    return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
-
-
-def _check_titan_in_script(
-    script: Script, program: Sequence[str], passed: Sequence[str], ranks: int, effective: dict[str, Any]
-) -> None:
-    """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
-    argv = tuple(item for arg in program for item in (passed if arg == "$@" else [arg]))
-    nodes = effective.get("nodes_per_replica", 1)
-    if nodes and "image" not in effective and all(shlex.quote(arg) == arg for arg in argv):
-        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1, script.text, script.options)
-
-
-def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Returns the options and program of the script's `slurm-ft run` line. Values that the shell expands are None.
-
-    Raises UsageError for invalid options.
-    """
-    for command in run_line.run_commands(script.text):
-        before_program = itertools.takewhile(lambda word: word != "--", command.words)
-        check_dashes(before_program, f"{script.path}, line {command.line}")
-    line = run_line.first_run_line(script.text)
-    if line is None:
-        return {}, ()
-    number = line.command.line
-    argv = line.options
-    program = line.program
-    names = {arg: item.name for item in run.run_command.params for arg in item.opts}
-    known: list[str] = []
-    unknown: dict[str, Any] = {}
-    for arg in argv:
-        follows_option = bool(known) and known[-1] in names
-        option = arg if arg.startswith("-") else known.pop() if follows_option and "$" in arg else ""
-        if "$" in arg or "`" in arg:
-            unknown[names.get(option.partition("=")[0]) or ""] = None
-        else:
-            known.append(arg)
-    given = run.parse_options(shlex.split(" ".join(known)), f"{script.path}, line {number}")
-    return given | unknown, tuple(arg.strip("\"'") for arg in program)
+def _run_argv(typed: Mapping[str, Any]) -> list[str]:
+    """Returns the arguments that pass the options of `submit` on to the script's `slurm-ft run`."""
+    argv = []
+    for item in run.run_command.params:
+        if item.name is not None and item.name in typed:
+            argv += _to_argv(item, typed[item.name])
+    return argv
 
 
 def _to_argv(item: click.Parameter, value: Any) -> list[str]:
@@ -269,57 +225,3 @@ def _to_argv(item: click.Parameter, value: Any) -> list[str]:
         return [item.opts[0]] if value else list(item.secondary_opts[:1])
     values = value if item.multiple else [value]
     return [f"{item.opts[0]}={entry}" for entry in values]
-
-
-def _scaled_totals(script: Script, nodes: int) -> dict[str, str]:
-    """Returns the script's --ntasks and --gpus for a job of `nodes` nodes, so that each node keeps its share."""
-    before = script.options.get("nodes", "")
-    totals = {}
-    for name in ("ntasks", "gpus") if before.isdecimal() and int(before) not in (0, nodes) else ():
-        kind, colon, total = script.options.get(name, "").rpartition(":")
-        if total.isdecimal() and int(total) % int(before) == 0:
-            share = int(total) // int(before)
-            totals[name] = f"{kind}{colon}{share * nodes}"
-            totals |= {"ntasks-per-node": str(share)} if name == "ntasks" else {}
-    return totals
-
-
-def _spans_job(script: Script) -> bool:
-    """Returns whether the script's run takes its node count from an srun or a multi-node launcher."""
-    line = run_line.first_run_line(script.text)
-    if line is None:
-        return False
-    argv = line.command.argv[line.command.argv.index("--") + 1 :]
-    launcher = find_launcher(argv, line.command.variables)
-    return detect_launcher(argv) == "srun" or (bool(launcher) and requested_nodes(launcher) != 1)
-
-
-def _nodes(script: Script, effective: dict[str, Any], typed: bool, script_spares: int) -> int | None:
-    """Returns the number of nodes that the run needs, or None. Raises UsageError if the script requests fewer.
-
-    `script_spares` are the spare nodes that the script's --nodes includes.
-    """
-    requested = script.options.get("nodes", "")
-    minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
-    script_nodes = (int(minimum[0]) if minimum else 0) or None
-    if backend_of(effective.get("cluster") or "").is_one_machine:
-        return script_nodes
-    is_literal = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
-    replicas = effective.get("replicas") if is_literal else None
-    spans_job = bool(replicas) and "nodes_per_replica" not in effective and _spans_job(script)
-    needed = nodes_for_script(
-        ScriptSize(
-            script_nodes,
-            script_spares,
-            replicas=replicas,
-            nodes_per_replica=None if spans_job else effective.get("nodes_per_replica", 1),
-            spares=effective.get("spares") or 0,
-            is_overridden=typed,
-        )
-    )
-    if script_nodes and needed and needed > script_nodes and not typed:
-        raise UsageError(
-            f"{script.path} asks Slurm for {requested} nodes, and its replicas need {needed}",
-            f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
-        )
-    return needed

@@ -24,7 +24,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def submit(folder: Path, text: str | bytes, *options: str) -> Result:
     (folder / "job.sbatch").write_bytes(text if isinstance(text, bytes) else text.encode())
-    with patch("slurm_ft.cli.submit_script.check_before_queue", return_value=[]):  # the programs do not exist
+    with patch("slurm_ft.cli.script_validation.check_before_queue", return_value=[]):  # the programs do not exist
         return call("submit", "--dry-run", *options, "job.sbatch")
 
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from slurm_ft import errors
+from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
 from slurm_ft.control.replacement import Replacement
 from slurm_ft.core import commits
@@ -234,7 +235,8 @@ class Run:
             run_status = replace(run_status, job_id=self._job_id, queued=queued)
         if code is not None and not control.pending_job(self.paths, run_status):
             return f"the run already ended with exit code {code}"
-        return control.cancel(self.paths, control.plan_cancel(self.paths, run_status, self._cluster), self._cluster)
+        plan = cancellation.plan_cancel(self.paths, run_status, self._cluster)
+        return cancellation.cancel(self.paths, plan, self._cluster)
 
     def _poll(self) -> Iterator[tuple[list[Event], int | None]]:
         """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import array_warning, job_of, running_job
@@ -30,8 +31,8 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
         common.print_message(f"run {paths.root.name} never started, and job {job_of(paths, status)} has already ended")
         common.print_message("hint: a job from plain sbatch is unknown until it starts the run, so use `scancel`")
         return
-    plan = control.plan_cancel(paths, status)
+    plan = cancellation.plan_cancel(paths, status)
     if dry_run:
         click.echo(str(plan))
         return
-    common.print_message(f"run {paths.root.name}: {control.cancel(paths, plan)}")
+    common.print_message(f"run {paths.root.name}: {cancellation.cancel(paths, plan)}")

@@ -7,11 +7,14 @@ import time
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
 from slurm_ft.errors import EXIT_TRY_AGAIN, RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
 from slurm_ft.observe.jobs import array_warning, job_of, other_jobs, was_cancelled
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @common.command("stop", examples=("slurm-ft stop", "slurm-ft stop titan-4711 --no-wait"))
@@ -29,17 +32,12 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     paths = runs.find(run, runs_folder)
     common.warn(array_warning(run, paths))
     status = control.await_settled(paths, control.Deadline(0.0 if dry_run else control.SETTLE_TIMEOUT))
-    is_queued = status.queued is not None and not status.queued.state.state.running
-    others = () if is_queued else other_jobs(paths, status, control.pending_job(paths, status) or job_of(paths, status))
-    if others:  # they would start the run again
-        plan = control.Cancellation(others)
-        click.echo(plan if dry_run else control.cancel(paths, plan), err=not dry_run)
-    if dry_run:
-        click.echo(control.plan_cancel(paths, status) if is_queued else f"touch {paths.stop}")
+    if status.queued is not None and not status.queued.state.state.running:
+        _cancel_queued(paths, status, dry_run)
         return
-    if is_queued:
-        result = control.cancel(paths, control.plan_cancel(paths, status))
-        common.print_message(f"run {paths.root.name} was queued: {result}")
+    _cancel_other_jobs(paths, status, dry_run)
+    if dry_run:
+        click.echo(f"touch {paths.stop}")
         return
     jobs = control.jobs_to_stop(paths, status)
     if status.started is not None and (pending_job := control.pending_job(paths, status)):
@@ -57,8 +55,33 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         raise RunFailed(f"run {paths.root.name} has no live controller", "there is nothing to stop")
     control.stop(paths, jobs)
     common.print_message(f"requested a stop of run {paths.root.name}")
-    if no_wait:
+    if not no_wait:
+        _await_end(paths, status)
+
+
+def _cancel_queued(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
+    plan = cancellation.plan_cancel(paths, status)
+    if dry_run:
+        click.echo(plan)
+    else:
+        common.print_message(f"run {paths.root.name} was queued: {cancellation.cancel(paths, plan)}")
+
+
+def _cancel_other_jobs(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
+    """Cancels the run's jobs other than the current one, because they would start it again."""
+    current = control.pending_job(paths, status) or job_of(paths, status)
+    others = other_jobs(paths, status, current)
+    if not others:
         return
+    plan = cancellation.Cancellation(others)
+    if dry_run:
+        click.echo(plan)
+    else:
+        common.print_message(cancellation.cancel(paths, plan))
+
+
+def _await_end(paths: RunPaths, status: RunStatus) -> None:
+    """Waits until the run has stopped, and says how it ended and what it has saved."""
     code = control.await_end(paths, liveness.AbandonedCheck(paths), on_held=common.print_message)
     if code is None and was_cancelled(paths, status):
         common.print_message(f"run {paths.root.name} was cancelled meanwhile")

@@ -17,28 +17,23 @@ from slurm_ft.run_folder.paths import RunPaths
 
 @dataclass(frozen=True)
 class InjectionResult:
-    """The target of a planned fault. `error` says why the fault was not injected, and is empty on success."""
+    """The target of a planned fault. `error` says why the fault was not injected, and is None if it was."""
 
     fault: PlannedFault
     replica: int | None = None
     rank: int = 0
-    error: str = ""
+    error: str | None = None
 
 
-Injector = Callable[[PlannedFault, int | None, int], str]
-"""Injects a fault into a replica (None: the whole run) and rank. Returns an error message, or "" on success."""
+Injector = Callable[[PlannedFault, int | None, int], None]
+"""Injects a fault into a replica (None: the whole run) and rank. Raises RunFailed if it cannot."""
 
 
 def request_injector(paths: RunPaths, watch: RunWatch) -> Injector:
     """Returns an injector that sends requests to the run's controller, as `slurm-ft inject` does."""
 
-    def send(fault: PlannedFault, replica: int | None, rank: int) -> str:
-        request = injection_request(replica, rank, fault.kind)
-        try:
-            inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT))
-        except RunFailed as error:
-            return error.message
-        return ""
+    def send(fault: PlannedFault, replica: int | None, rank: int) -> None:
+        inject(paths, injection_request(replica, rank, fault.kind), watch, Deadline(RESPONSE_TIMEOUT))
 
     return send
 
@@ -68,8 +63,18 @@ def run_campaign(
         if target is None:
             on_result(InjectionResult(fault, error="the last healthy replica is spared"))
             continue
-        replica = None if parse_fault(fault.kind)[0].target is Target.RUN else target[0]
-        on_result(InjectionResult(fault, replica, target[1], injector(fault, replica, target[1])))
+        on_result(_inject_planned(fault, *target, injector))
+
+
+def _inject_planned(fault: PlannedFault, replica: int | None, rank: int, injector: Injector) -> InjectionResult:
+    kind, _ = parse_fault(fault.kind)
+    if kind.target is Target.RUN:
+        replica = None
+    try:
+        injector(fault, replica, rank)
+    except RunFailed as error:
+        return InjectionResult(fault, replica, rank, error.message)
+    return InjectionResult(fault, replica, rank)
 
 
 def healthy_replicas(watch: RunWatch) -> list[int]:

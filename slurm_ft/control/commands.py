@@ -1,8 +1,7 @@
-"""Controls a run from another process: inject a fault, save a checkpoint, stop or cancel.
+"""Controls a run from another process: inject a fault, save a checkpoint or stop.
 
 Requests are files in the run folder. The controller deletes an injection request and responds with an `injected` event
 that has the request's ID. A save request is an empty file, and a stop request may list the jobs that it is meant for.
-Canceling uses scancel, or SIGTERM for a local run.
 
 `wait` and `clock` are parameters so that tests do not depend on real time.
 """
@@ -11,35 +10,26 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
-import shlex
-import signal
-import socket
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.errors import RunFailed, RunFolderError, UsageError
 from slurm_ft.faults.kinds import NEEDS_COLLECTIVES
 from slurm_ft.head import requeue
-from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
-from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs, possible_jobs, whole_run
+from slurm_ft.observe.jobs import possible_jobs, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.event_log import Follower
-from slurm_ft.run_folder.lease import held_by_process
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable, cluster_of
-from slurm_ft.util import procfs
 from slurm_ft.util.files import write_json
-from slurm_ft.util.syscalls import ProcessHandle
 
 POLL_SECONDS = 0.1
 RESPONSE_TIMEOUT = 20.0
@@ -115,12 +105,18 @@ def await_step(watch: RunWatch, replica: int | None, step: int | None, deadline:
             count = len(watch.ledger.state.replicas)
             if replica is not None and replica >= count:
                 raise UsageError(f"the run has no replica {replica}", f"the replicas are 0 to {count - 1}")
-            if replica is None or (watch.is_running(replica) if step is None else watch.step_of(replica) >= step):
+            if replica is None or _has_reached(watch, replica, step):
                 return
         if deadline.expired_or_wait():
             if watch.started and step is None:
                 return
             raise RunFailed(_not_reached(watch, replica, step), "wait longer with --wait, or see `slurm-ft status`")
+
+
+def _has_reached(watch: RunWatch, replica: int, step: int | None) -> bool:
+    if step is None:
+        return watch.is_running(replica)
+    return watch.step_of(replica) >= step
 
 
 def _not_reached(watch: RunWatch, replica: int | None, step: int | None) -> str:
@@ -202,11 +198,13 @@ def _write_request(path: Path, content: str = "") -> None:
 def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.sleep) -> Event | None:
     """Returns the next SAVE_ENDED event, or None if the run ends first."""
     while True:
-        last = gone()
+        was_gone = gone()  # before the poll, which then has the run's last events
         for event in follower.poll():
-            if event.kind in (Kind.SAVE_ENDED, Kind.RUN_ENDED):
-                return event if event.kind is Kind.SAVE_ENDED else None
-        if last:
+            if event.kind is Kind.SAVE_ENDED:
+                return event
+            if event.kind is Kind.RUN_ENDED:
+                return None
+        if was_gone:
             return None
         wait(POLL_SECONDS)
 
@@ -221,11 +219,11 @@ def await_end(
     watch = RunWatch(paths)
     is_held = False
     while True:
-        last = gone()
+        was_gone = gone()  # before the poll, which then has the run's last events
         watch.poll()
         if watch.ended is not None:
             return watch.ended
-        if last:
+        if was_gone:
             return outcome.exit_code(paths)
         if watch.ledger.training.held_state and not is_held:
             is_held = True
@@ -255,104 +253,8 @@ def await_settled(paths: RunPaths, deadline: Deadline, cluster: str = "") -> Run
             return replace(status, ended=None, job_id=job or status.job_id)
 
 
-@dataclass(frozen=True)
-class Cancellation:
-    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`.
-
-    A mesh is first stopped through `stop_file`, because its client may be a notebook outside of the job.
-    """
-
-    jobs: tuple[str, ...] = ()
-    pid: int | None = None
-    stop_file: Path | None = None
-
-    @property
-    def argv(self) -> list[str]:
-        return ["scancel", *self.jobs] if self.pid is None else ["kill", "-TERM", str(self.pid)]
-
-    def __str__(self) -> str:
-        commands = [["touch", str(self.stop_file)]] if self.stop_file else []
-        commands += [self.argv] if self.jobs or self.pid else []
-        return "; ".join(map(shlex.join, commands))
-
-
-def pending_job(paths: RunPaths, status: RunStatus) -> str:
-    """Returns the job that a run waits for, or "". If Slurm has not responded, the run folder has to tell."""
+def pending_job(paths: RunPaths, status: RunStatus) -> str | None:
+    """Returns the job that a run waits for, if any. If Slurm has not responded, the run folder has to tell."""
     if status.queue_error and status.ended is not None:
-        return requeue.next_job(paths, status.job_id, status.ended) or ""
-    return status.queued.job_id if status.queued else ""
-
-
-def plan_cancel(paths: RunPaths, status: RunStatus, cluster: str = "") -> Cancellation:
-    """Determines how to cancel a run.
-
-    Raises:
-        RunFailed: The run has no known job or head process.
-        UsageError: The run is on Kubernetes, or is a local run on another machine.
-    """
-    backend = backend_of(status.cluster)
-    backend.check_cancel(status.job_id or paths.root.name)
-    holder = liveness.holder(paths)
-    stop_file = paths.stop if os.path.exists(paths.mesh) and liveness.is_held(paths, time.time()) else None
-    if backend.uses_slurm or status.queued:
-        job = job_of(paths, status)
-        if status.queued and status.queued.job_id not in requeue.links_after(paths, job):
-            job = status.queued.job_id
-        if not job:
-            raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
-        # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
-        jobs = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
-        return Cancellation(jobs=other_jobs(paths, status, job, cluster) + jobs, stop_file=stop_file)
-    if stop_file:
-        return Cancellation(stop_file=stop_file)
-    if not liveness.is_held(paths, time.time()):
-        raise RunFailed("the run has no live head process: there is nothing to cancel", "see `slurm-ft status`")
-    if holder is None:
-        raise RunFailed("the run's lease file does not name a process", f"see {paths.lease}")
-    if not is_head(holder.pid, paths):
-        here = socket.gethostname()
-        raise UsageError(
-            f"process {holder.pid} is not the head of this run on {here}",
-            f"the run was started on {holder.host}: cancel it there, or use `slurm-ft stop`",
-        )
-    return Cancellation(pid=holder.pid)
-
-
-def is_head(pid: int, paths: RunPaths) -> bool:
-    """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
-    claim = liveness.holder(paths)
-    try:
-        argv = procfs.argv(pid)
-    except OSError:
-        return False
-    is_slurm_ft = any("slurm_ft" in arg or "slurm-ft" in arg for arg in argv)
-    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim)
-
-
-def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
-    """Executes `plan` and returns a message for the user. Raises TryAgain if Slurm does not respond."""
-    if plan.stop_file:
-        stop(paths)
-        deadline = Deadline(CANCEL_SETTLE_TIMEOUT)
-        while plan.stop_file.exists() and not deadline.expired_or_wait():
-            pass
-        if not plan.jobs:
-            return "asked its client to stop the mesh"
-    if plan.pid is None:
-        message = "; ".join(_scancel(job, cluster) for job in plan.jobs)
-        requeue.remove_jobs(paths, plan.jobs)
-        return message
-    # The handle is opened first, so that the PID cannot be reused after the check.
-    with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:
-        if is_head(plan.pid, paths) and head.send_signal(signal.SIGTERM):
-            return f"sent SIGTERM to the head, process {plan.pid}"
-    return "the run's head process has already exited"
-
-
-def _scancel(job_id: str, cluster: str) -> str:
-    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).cancel(job_id)
-    if isinstance(response, Unreachable):
-        raise TryAgain(f"cannot cancel job {job_id}: {response.reason}", "try again, or run `scancel` yourself")
-    if isinstance(response, Unknown):
-        return f"Slurm no longer lists job {job_id}"
-    return f"job {job_id} is cancelled"
+        return requeue.next_job(paths, status.job_id, status.ended)
+    return status.queued.job_id if status.queued else None

@@ -44,7 +44,8 @@ class Replacement:
         if liveness.is_alive(paths, runs.read(paths, now).status, now) is False:
             raise RunFailed(f"run {name} has no live controller", NOT_RUNNING)
         state = watch.ledger.state
-        hosts = list(dict.fromkeys(host for node in expand(nodes) or [nodes] for host in _resolve(node, state)))
+        names = expand(nodes) or [nodes]
+        hosts = list(dict.fromkeys(host for node in names for host in _resolve(node, state)))
         if obstacle := lack_of_spares(state, hosts):
             raise RunFailed(f"cannot replace {compress(hosts)}: {obstacle.error}", obstacle.hint)
         return Replacement(paths, watch, hosts)
@@ -55,28 +56,29 @@ class Replacement:
         events = self._send(force)
         pending = set(self.hosts)
         gone = liveness.AbandonedCheck(self.paths)
-        last = False
+        has_ended = False
         while True:
             for event in events:
-                data = event.data
                 if event.kind in (Kind.RUN_ENDED, Kind.RUN_STARTED):
-                    last = True
-                elif event.kind is Kind.HOST_REPLACED:  # the spare itself may be replaced before it trains
-                    for host in pending:
-                        if self.spares.get(host, host) == data["bad"]:
-                            self.spares[host] = data["spare"]
-                elif event.kind is Kind.MOVE_ENDED and not data.get("retry") and (own := pending & {*data["hosts"]}):
-                    if data.get("error"):
-                        raise RunFailed(f"cannot replace {compress(sorted(own))}: {data['error']}", data["hint"])
-                    pending -= own
+                    has_ended = True
+                elif event.kind is Kind.HOST_REPLACED:
+                    self._record_spare(event, pending)
+                elif event.kind is Kind.MOVE_ENDED:
+                    pending -= _moved_hosts(event, pending)
                 yield event
                 if not pending:
                     return
-            if last:
+            if has_ended:
                 raise RunFailed(f"run {self.paths.root.name} ended before the move", "see `slurm-ft status`")
             time.sleep(control.POLL_SECONDS)
-            last = gone()
+            has_ended = gone()
             events = self.watch.poll()
+
+    def _record_spare(self, replaced: Event, pending: set[str]) -> None:
+        """Notes which node has taken over. A spare may itself be replaced before it trains."""
+        for host in pending:
+            if self.spares.get(host, host) == replaced.data["bad"]:
+                self.spares[host] = replaced.data["spare"]
 
     def _send(self, force: bool) -> list[Event]:
         """Returns the events from the acceptance on. An unanswered request is deleted, so that no later job sees it."""
@@ -96,6 +98,17 @@ class Replacement:
             with contextlib.suppress(OSError):
                 path.unlink()
         raise RunFailed("the controller did not respond", "check `slurm-ft status` and controller.log")
+
+
+def _moved_hosts(ended: Event, pending: set[str]) -> set[str]:
+    """Returns the nodes in `pending` that a move has replaced. Raises RunFailed if it has given up on them."""
+    data = ended.data
+    if data.get("retry"):
+        return set()
+    hosts = pending.intersection(data["hosts"])
+    if hosts and data.get("error"):
+        raise RunFailed(f"cannot replace {compress(sorted(hosts))}: {data['error']}", data["hint"])
+    return hosts
 
 
 def _resolve(node: str, state: RunState) -> list[str]:

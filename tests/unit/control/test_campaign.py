@@ -40,12 +40,11 @@ def inject_all(paths: RunPaths, *faults: PlannedFault, after: Event | None = Non
     clock = Clock()
     results = list[InjectionResult]()
 
-    def inject(fault: PlannedFault, replica: int | None, rank: int) -> str:
+    def inject(fault: PlannedFault, replica: int | None, rank: int) -> None:
         if replica is not None:
             append(paths, History(2).killed(clock.now + 3, replica).events[-1])
         if after is not None:
             append(paths, after)
-        return ""
 
     run_campaign(faults, RunWatch(paths), 1, 1, inject, results.append, clock.wait, clock)
     return results
@@ -54,14 +53,14 @@ def inject_all(paths: RunPaths, *faults: PlannedFault, after: Event | None = Non
 def test_last_healthy_replica_is_spared(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
     first, second = inject_all(paths, PlannedFault(1, "kill", 0.9, 0.0), PlannedFault(2, "kill", 0.0, 0.0))
-    assert (first.replica, first.error) == (1, "")
+    assert (first.replica, first.error) == (1, None)
     assert second.error == "the last healthy replica is spared"
 
 
 def test_run_level_fault_needs_no_healthy_replica(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().killed(3, 0).killed(3, 1).sorted())
     (result,) = inject_all(paths, PlannedFault(1, "controller", 0.9, 0.0))
-    assert (result.replica, result.error) == (None, "")
+    assert (result.replica, result.error) == (None, None)
 
 
 def test_a_campaign_ends_with_its_run(tmp_path: Path) -> None:

@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
+from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
-from slurm_ft.control.commands import POLL_SECONDS, Cancellation, Deadline
+from slurm_ft.control.cancellation import Cancellation
+from slurm_ft.control.commands import POLL_SECONDS, Deadline
 from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
@@ -194,46 +196,46 @@ LOCAL = RunStatus(T0, cluster="local", job_id="L1", started=T0)
 
 
 def test_cancel_sends_sigterm_to_a_local_head(paths: RunPaths, head: subprocess.Popen[bytes]) -> None:
-    plan = control.plan_cancel(paths, LOCAL)
+    plan = cancellation.plan_cancel(paths, LOCAL)
     assert str(plan) == f"kill -TERM {head.pid}"
-    assert "sent SIGTERM" in control.cancel(paths, plan)
+    assert "sent SIGTERM" in cancellation.cancel(paths, plan)
     assert head.wait(10) == -signal.SIGTERM
 
 
 def test_cancel_does_not_signal_a_reused_pid(paths: RunPaths) -> None:
     lease.take(paths.lease, lease.Claim(1, "elsewhere", "another", os.getpid(), "L1"))
     with pytest.raises(UsageError) as caught:
-        control.plan_cancel(paths, LOCAL)
+        cancellation.plan_cancel(paths, LOCAL)
     assert "elsewhere" in caught.value.hint
-    assert control.cancel(paths, Cancellation(pid=os.getpid())) == "the run's head process has already exited"
+    assert cancellation.cancel(paths, Cancellation(pid=os.getpid())) == "the run's head process has already exited"
 
 
 def test_cancel_fails_after_the_lease_is_released(paths: RunPaths) -> None:
     lease.take(paths.lease, lease.Claim(1, "here", lease.machine(), os.getpid(), "L1", ended=0))
     with pytest.raises(RunFailed, match="no live head process"):
-        control.plan_cancel(paths, LOCAL)
+        cancellation.plan_cancel(paths, LOCAL)
 
 
 def test_cancel_fails_with_an_empty_lease_file(paths: RunPaths) -> None:
     paths.lease.mkdir()
     (paths.lease / "1").touch()
     with pytest.raises(RunFailed, match="does not name a process"):
-        control.plan_cancel(paths, LOCAL)
+        cancellation.plan_cancel(paths, LOCAL)
 
 
 def test_cancel_uses_scancel_on_slurm(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "titan-4711", [])
-    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "12"]
-    assert control.plan_cancel(paths, RunStatus(None, cluster="slurm")).argv == ["scancel", "4711"]
+    assert cancellation.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "12"]
+    assert cancellation.plan_cancel(paths, RunStatus(None, cluster="slurm")).argv == ["scancel", "4711"]
     Session("s", "12", ("a",), task="10_2").write(paths)
-    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "10_2"]
+    assert cancellation.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "10_2"]
     with pytest.raises(RunFailed, match="not known"):
-        control.plan_cancel(write_run(tmp_path / "mine", []), RunStatus(None, cluster="slurm"))
+        cancellation.plan_cancel(write_run(tmp_path / "mine", []), RunStatus(None, cluster="slurm"))
 
 
 def test_cancel_on_kubernetes_suggests_kubectl(paths: RunPaths) -> None:
     with pytest.raises(UsageError) as caught:
-        control.plan_cancel(paths, RunStatus(T0, cluster="kubernetes", job_id="train-1"))
+        cancellation.plan_cancel(paths, RunStatus(T0, cluster="kubernetes", job_id="train-1"))
     assert "kubectl delete job train-1" in caught.value.hint
 
 
@@ -241,16 +243,16 @@ def test_chain_is_canceled_from_its_end(tmp_path: Path) -> None:
     """Each job starts when its predecessor ends, even if that was canceled."""
     paths = write_run(tmp_path / "mine", [])
     write_json(paths.chain, {"links": ["12", "13", "14"]})
-    assert control.plan_cancel(paths, RunStatus(None, cluster="slurm")).jobs == ("14", "13", "12")
-    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="13")).jobs == ("14", "13")
+    assert cancellation.plan_cancel(paths, RunStatus(None, cluster="slurm")).jobs == ("14", "13", "12")
+    assert cancellation.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="13")).jobs == ("14", "13")
 
 
 @pytest.mark.parametrize(
     ("again", "code", "job"),
-    [({"after": "12", "job_id": "12", "how": ""}, 75, "12"), (None, 1, "13"), (None, 0, ""), (None, 93, "")],
+    [({"after": "12", "job_id": "12", "how": ""}, 75, "12"), (None, 1, "13"), (None, 0, None), (None, 93, None)],
 )
 def test_pending_job_without_a_response_from_slurm(
-    tmp_path: Path, again: dict[str, str] | None, code: int, job: str
+    tmp_path: Path, again: dict[str, str] | None, code: int, job: str | None
 ) -> None:
     paths = write_run(tmp_path / "mine", [])
     write_json(paths.chain, {"links": ["12", "13"]})
@@ -260,7 +262,7 @@ def test_pending_job_without_a_response_from_slurm(
         control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code, queue_error="timeout"))
         == job
     )
-    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12")) == ""
+    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12")) is None
 
 
 ENDED = {"t": T0, "started": T0, "job_id": "12", "cluster": "slurm", "ended": 75, "replicas": []}
@@ -297,7 +299,7 @@ def test_await_settled_falls_back_to_the_lease_holders_job(paths: RunPaths) -> N
     with closing(take_lease(paths, 1, "13")):
         status = control.await_settled(paths, FakeClock().deadline(0))
     assert status.ended is None
-    assert control.plan_cancel(paths, status).jobs == ("13",)
+    assert cancellation.plan_cancel(paths, status).jobs == ("13",)
 
 
 def test_stop_works_before_the_run_folder_exists(tmp_path: Path) -> None:
@@ -315,7 +317,7 @@ def test_scancel_result_is_reported(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch, response: Any, message: str
 ) -> None:
     monkeypatch.setattr(client.SlurmClient, "cancel", lambda self, job: response)
-    assert message in control.cancel(paths, Cancellation(jobs=("12",)))
+    assert message in cancellation.cancel(paths, Cancellation(jobs=("12",)))
 
 
 def test_canceled_chain_has_no_pending_job(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -324,12 +326,12 @@ def test_canceled_chain_has_no_pending_job(paths: RunPaths, monkeypatch: pytest.
     ended = RunStatus(T0, cluster="slurm", job_id="12", ended=75, queue_error="timeout")
     assert control.pending_job(paths, ended) == "13"
     monkeypatch.setattr(client.SlurmClient, "cancel", lambda self, job: client.Done())
-    control.cancel(paths, control.plan_cancel(paths, ended))
-    assert control.pending_job(paths, ended) == ""
+    cancellation.cancel(paths, cancellation.plan_cancel(paths, ended))
+    assert control.pending_job(paths, ended) is None
 
 
 def test_a_busy_slurm_means_try_again(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client.SlurmClient, "cancel", lambda self, job: client.Unreachable("timed out"))
     with pytest.raises(TryAgain) as caught:
-        control.cancel(paths, Cancellation(jobs=("12",)))
+        cancellation.cancel(paths, Cancellation(jobs=("12",)))
     assert caught.value.exit_code == 75

@@ -1,0 +1,134 @@
+"""Cancels a run from another process, with scancel, or with SIGTERM for a local run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import socket
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from slurm_ft.control import commands as control
+from slurm_ft.errors import RunFailed, TryAgain, UsageError
+from slurm_ft.head import requeue
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.observe import liveness
+from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs
+from slurm_ft.observe.status import RunStatus
+from slurm_ft.run_folder.lease import Claim, held_by_process
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable, cluster_of
+from slurm_ft.util import procfs
+from slurm_ft.util.syscalls import ProcessHandle
+
+
+@dataclass(frozen=True)
+class Cancellation:
+    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`.
+
+    A mesh is first stopped through `stop_file`, because its client may be a notebook outside of the job.
+    """
+
+    jobs: tuple[str, ...] = ()
+    pid: int | None = None
+    stop_file: Path | None = None
+
+    @property
+    def argv(self) -> list[str]:
+        return ["scancel", *self.jobs] if self.pid is None else ["kill", "-TERM", str(self.pid)]
+
+    def __str__(self) -> str:
+        commands = []
+        if self.stop_file:
+            commands.append(["touch", str(self.stop_file)])
+        if self.jobs or self.pid:
+            commands.append(self.argv)
+        return "; ".join(map(shlex.join, commands))
+
+
+def plan_cancel(paths: RunPaths, status: RunStatus, cluster: str = "") -> Cancellation:
+    """Determines how to cancel a run.
+
+    Raises:
+        RunFailed: The run has no known job or head process.
+        UsageError: The run is on Kubernetes, or is a local run on another machine.
+    """
+    backend = backend_of(status.cluster)
+    backend.check_cancel(status.job_id or paths.root.name)
+    holder = liveness.holder(paths)
+    is_live_mesh = os.path.exists(paths.mesh) and liveness.is_held(paths, time.time())
+    stop_file = paths.stop if is_live_mesh else None
+    if backend.uses_slurm or status.queued:
+        return Cancellation(jobs=_jobs_to_cancel(paths, status, cluster), stop_file=stop_file)
+    if is_live_mesh:
+        return Cancellation(stop_file=stop_file)
+    return Cancellation(pid=_local_head(paths, holder))
+
+
+def _jobs_to_cancel(paths: RunPaths, status: RunStatus, cluster: str) -> tuple[str, ...]:
+    """Returns all jobs that run the run or would resume it, in the order in which to cancel them."""
+    job = job_of(paths, status)
+    if status.queued and status.queued.job_id not in requeue.links_after(paths, job):
+        job = status.queued.job_id
+    if not job:
+        raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
+    # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
+    chain = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
+    return other_jobs(paths, status, job, cluster) + chain
+
+
+def _local_head(paths: RunPaths, holder: Claim | None) -> int:
+    """Returns the PID of the lease's holder, after checking that it is the run's head on this machine."""
+    if not liveness.is_held(paths, time.time()):
+        raise RunFailed("the run has no live head process: there is nothing to cancel", "see `slurm-ft status`")
+    if holder is None:
+        raise RunFailed("the run's lease file does not name a process", f"see {paths.lease}")
+    if not is_head(holder.pid, paths):
+        raise UsageError(
+            f"process {holder.pid} is not the head of this run on {socket.gethostname()}",
+            f"the run was started on {holder.host}: cancel it there, or use `slurm-ft stop`",
+        )
+    return holder.pid
+
+
+def is_head(pid: int, paths: RunPaths) -> bool:
+    """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
+    claim = liveness.holder(paths)
+    try:
+        argv = procfs.argv(pid)
+    except OSError:
+        return False
+    is_slurm_ft = any("slurm_ft" in arg or "slurm-ft" in arg for arg in argv)
+    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim)
+
+
+def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
+    """Executes `plan` and returns a message for the user. Raises TryAgain if Slurm does not respond."""
+    if plan.stop_file:
+        control.stop(paths)
+        deadline = control.Deadline(control.CANCEL_SETTLE_TIMEOUT)
+        while plan.stop_file.exists() and not deadline.expired_or_wait():
+            pass
+        if not plan.jobs:
+            return "asked its client to stop the mesh"
+    if plan.pid is None:
+        message = "; ".join(_scancel(job, cluster) for job in plan.jobs)
+        requeue.remove_jobs(paths, plan.jobs)
+        return message
+    # The handle is opened first, so that the PID cannot be reused after the check.
+    with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:
+        if is_head(plan.pid, paths) and head.send_signal(signal.SIGTERM):
+            return f"sent SIGTERM to the head, process {plan.pid}"
+    return "the run's head process has already exited"
+
+
+def _scancel(job_id: str, cluster: str) -> str:
+    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).cancel(job_id)
+    if isinstance(response, Unreachable):
+        raise TryAgain(f"cannot cancel job {job_id}: {response.reason}", "try again, or run `scancel` yourself")
+    if isinstance(response, Unknown):
+        return f"Slurm no longer lists job {job_id}"
+    return f"job {job_id} is cancelled"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,6 +14,10 @@ from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.units import parse_memory
 from slurm_ft.util.units import MIB
+
+if TYPE_CHECKING:  # other submissions load nothing of that package
+    from slurm_ft.launch.kubernetes.api import Api
+    from slurm_ft.launch.kubernetes.manifests import PodOptions
 
 kubernetes_options = common.options(
     click.option("--volume", "volumes", multiple=True, metavar="CLAIM:/PATH",
@@ -58,29 +62,17 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     """Submits the run as a Kubernetes Job and follows it, unless --no-wait or --parsable is set."""
     from slurm_ft.launch.kubernetes import job as kubernetes_job
     from slurm_ft.launch.kubernetes.api import Api, default_namespace
-    from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_volume
 
     for item in click.get_current_context().command.params:
         if item.name in SLURM_ONLY and is_explicit(item.name):
             raise UsageError(f"{item.opts[0]} is for Slurm", "configure pods with --pod-template")
     settings = common.current_settings().defaults()
     options |= {name: settings.get(name) for name in POD_SETTINGS if options[name] is None}
-    gpus = options["gpus_per_node"] or 0
-    spec = make_spec({**options, "image": ""}, "kubernetes", options["ranks_per_node"] or gpus or 1)
-    pod_options = PodOptions(
-        image=options["image"] or "",
-        volumes=tuple(parse_volume(text) for text in options["volumes"]),
-        gpus=gpus,
-        gpu_resource=options["gpu_resource"],
-        cpus=options["cpus_per_node"] or 0,
-        memory=_pod_memory("--mem", options["mem"]),
-        head_cpus=options["head_cpus"] or 0.0,
-        head_memory=_pod_memory("--head-mem", options["head_mem"], MIN_HEAD_MIB),
-        template=kubernetes_job.read_template(options["pod_template"]) if options["pod_template"] else None,
-    )
+    ranks = options["ranks_per_node"] or options["gpus_per_node"] or 1
+    spec = make_spec({**options, "image": ""}, "kubernetes", ranks)
     request = kubernetes_job.prepare(
         spec,
-        pod_options,
+        _pod_options(options),
         options["runs"],
         options["run_dir"],
         options["setup"],
@@ -100,13 +92,35 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         return
     print_message(f"submitted {spec.name} as Job {request.run} in namespace {api.namespace}")
     print_message(f"run folder: {request.run_dir}")
-    if options["no_wait"]:
-        return
+    if not options["no_wait"]:
+        sys.exit(_follow(api, request.run))
+
+
+def _pod_options(options: dict[str, Any]) -> PodOptions:
+    from slurm_ft.launch.kubernetes.job import read_template
+    from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_volume
+
+    return PodOptions(
+        image=options["image"] or "",
+        volumes=tuple(parse_volume(text) for text in options["volumes"]),
+        gpus=options["gpus_per_node"] or 0,
+        gpu_resource=options["gpu_resource"],
+        cpus=options["cpus_per_node"] or 0,
+        memory=_pod_memory("--mem", options["mem"]),
+        head_cpus=options["head_cpus"] or 0.0,
+        head_memory=_pod_memory("--head-mem", options["head_mem"], MIN_HEAD_MIB),
+        template=read_template(options["pod_template"]) if options["pod_template"] else None,
+    )
+
+
+def _follow(api: Api, run: str) -> int:
+    """Prints the run's output and returns its exit code. Ctrl-C leaves it running."""
+    from slurm_ft.launch.kubernetes.following import follow
+
     try:
-        code = kubernetes_job.follow(api, request.run, click.echo, common.warn)
+        return follow(api, run, click.echo, common.warn)
     except KeyboardInterrupt:
         kubectl = f"kubectl -n {api.namespace}"
-        print_message(f"detached from the run; `{kubectl} logs -f job/{request.run}` shows it")
-        print_message(f"`{kubectl} delete job {request.run}` cancels it")
-        code = 128 + signal.SIGINT
-    sys.exit(code)
+        print_message(f"detached from the run; `{kubectl} logs -f job/{run}` shows it")
+        print_message(f"`{kubectl} delete job {run}` cancels it")
+        return 128 + signal.SIGINT

@@ -1,4 +1,4 @@
-"""Submits a run to Kubernetes and follows its output.
+"""Submits a run to Kubernetes.
 
 `submit` creates a Job for the head, and the run's Secret with the RunSpec, the keys and the pod manifests. Further
 Secrets hold a copy of slurm-ft for images that lack it.
@@ -12,8 +12,7 @@ import copy
 import json
 import math
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from importlib.resources import files as files_of
@@ -23,19 +22,15 @@ from typing import Any
 from slurm_ft import __version__
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
-from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
+from slurm_ft.launch.kubernetes.api import Api, RequestRefused
 from slurm_ft.launch.kubernetes.entry import SECRET_DIR
-from slurm_ft.launch.kubernetes.head_pod import job_result
 from slurm_ft.launch.kubernetes.manifests import (
     APP_NAME,
-    HEAD,
     HEAD_FILE,
     POD_FILE,
     REQUIREMENTS_FILE,
-    RUN,
     SECRET_UID,
     SPEC_FILE,
-    STEP,
     Manifest,
     PodOptions,
     agent_pod,
@@ -49,16 +44,6 @@ from slurm_ft.launch.kubernetes.manifests import (
     set_owner_uid,
 )
 from slurm_ft.launch.kubernetes.package import package_parts, requirements
-from slurm_ft.launch.kubernetes.status import (
-    describe_head_failure,
-    exit_status,
-    final_condition,
-    is_suspended,
-    is_terminating,
-    pending_reason,
-    shorten,
-    stop_code,
-)
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
 from slurm_ft.launch.kubernetes.volumes import is_persistent
 from slurm_ft.run_folder.paths import RunPaths
@@ -68,7 +53,6 @@ from slurm_ft.util.text_files import read_text_file
 from slurm_ft.wire.channel import make_keys
 
 HEAD_SCRIPT = "kubernetes_head.sh"
-POLL_INTERVAL = 1.0
 GRACE_MARGIN = 30.0
 """Seconds that a terminating pod gets beyond the time to save a checkpoint and stop the ranks."""
 EXIT_ON_SIGTERM = "trap 'exit 143' TERM"
@@ -114,25 +98,19 @@ def prepare(
 ) -> ObjectRequest:
     """Builds a run's Job and Secrets without contacting the cluster. Raises UsageError."""
     run = f"{object_name(spec.name)}-{secrets.token_hex(3)}"
-    mounts = [PurePosixPath(path) for _, path in options.volumes]
-    if not mounts:
-        raise UsageError(
-            "no volume is specified for the run folder", "pass --volume CLAIM:/PATH, a ReadWriteMany claim"
-        )
-    folder = PurePosixPath(run_dir) if run_dir else mounts[0] / PurePosixPath(runs if runs != "runs" else "") / run
-    if not any(folder.is_relative_to(mount) for mount in mounts):
-        raise UsageError(
-            f"the run folder {folder} is on none of the volumes", f"choose one below {mounts[0]}, as {mounts[0] / run}"
-        )
+    folder = _run_folder(options, runs, run_dir, run)
     policy = spec.policy
     install_dir = folder.parent / ".slurm-ft" / __version__
     script = "\n".join(
         [EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("launch", "kubernetes", HEAD_SCRIPT).read_text()]
     )
     options = replace(options, hosts=spec.hosts, grace=math.ceil(policy.save_within + policy.stop_grace + GRACE_MARGIN))
-    head_args = [str(folder), run, tail, *(["--verbose"] if verbose else [])]
-    pod = agent_pod(options, run, account or APP_NAME)
-    replacement = head_pod(options, run, account or APP_NAME)
+    head_args = [str(folder), run, tail]
+    if verbose:
+        head_args.append("--verbose")
+    pod_account = account or APP_NAME
+    pod = agent_pod(options, run, pod_account)
+    replacement = head_pod(options, run, pod_account)
     container(replacement)["args"] = head_args
     files = {
         SPEC_FILE: json.dumps(spec.to_json()).encode(),
@@ -147,7 +125,7 @@ def prepare(
         for number, (file_name, part) in enumerate(package_parts().items())
     )
     argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), *head_args]
-    job = head_job(options, run, account or APP_NAME, argv)
+    job = head_job(options, run, pod_account, argv)
     mount_package(job["spec"]["template"], package_secrets)  # all other pods use what this one has installed
     return ObjectRequest(
         run=run,
@@ -158,6 +136,26 @@ def prepare(
         package_secrets=package_secrets,
         warnings=tuple(_warnings(options, pod)),
     )
+
+
+def _run_folder(options: PodOptions, runs: str, run_dir: str | None, run: str) -> PurePosixPath:
+    """Returns the run folder, by default on the first volume. Raises UsageError if it is on no volume."""
+    mounts = [PurePosixPath(path) for _, path in options.volumes]
+    if not mounts:
+        raise UsageError(
+            "no volume is specified for the run folder", "pass --volume CLAIM:/PATH, a ReadWriteMany claim"
+        )
+    if run_dir:
+        folder = PurePosixPath(run_dir)
+    elif runs == "runs":  # the default of --runs
+        folder = mounts[0] / run
+    else:
+        folder = mounts[0] / runs / run
+    if not any(folder.is_relative_to(mount) for mount in mounts):
+        raise UsageError(
+            f"the run folder {folder} is on none of the volumes", f"choose one below {mounts[0]}, as {mounts[0] / run}"
+        )
+    return folder
 
 
 def _warnings(options: PodOptions, pod: Manifest) -> Iterator[str]:
@@ -282,88 +280,3 @@ def _exists(api: Api, manifest: Manifest) -> bool:
     with contextlib.suppress(RequestRefused):
         return api.get(manifest["kind"], manifest["metadata"]["name"]) is not None
     return True  # not allowed to check; the head reports it if the object is missing
-
-
-def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str], None]) -> int:
-    """Shows the head pods' output until the run ends, and returns the run's exit code."""
-    last_warnings: dict[str, str] = {}
-    shown: dict[str, int] = {}
-
-    def warn_once(message: str, subject: str = run) -> None:
-        if message and message != last_warnings.get(subject):
-            warn(message)
-        last_warnings[subject] = message
-
-    while True:
-        try:
-            job = api.get("Job", run)  # first, so that the pods are at least as recent as its conditions
-            pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
-            for pod in sorted(pods, key=lambda item: item["metadata"]["creationTimestamp"]):
-                if pod["status"].get("phase", "Pending") == "Pending":
-                    name = pod["metadata"]["name"]
-                    warn_once(pending_reason(pod) or _kubelet_warning(api, name), name)
-                else:
-                    _show_log(api, pod, shown, show)
-            if is_suspended(job):
-                warn_once(f"the Job {run} is suspended; the run continues when it is resumed")
-            else:
-                warn_once("" if pods else _head_creation_error(api, run))
-            if job is None:
-                raise SlurmFTError(f"the Job {run} was deleted, which ended the run")
-            if code := next(filter(None, map(stop_code, pods)), None):
-                return code
-            if result := _result(job, pods):
-                code, cause = result
-                if code:  # the log may be empty, because the head can be killed before it prints anything
-                    warn(f"the Job {run} has failed: {cause}; log: `kubectl -n {api.namespace} logs job/{run}`")
-                return code
-        except Busy as error:
-            warn_once(error.message)
-        time.sleep(POLL_INTERVAL)
-
-
-def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
-    """Returns the exit code and its cause, or None if the Job goes on. Does not wait for the head's sidecars."""
-    if result := job_result(heads):
-        return result
-    if condition := final_condition(job):
-        causes = [ended.what for pod in heads if (ended := exit_status(pod)) and ended.code]
-        code = 0 if condition["type"] == "Complete" else 1
-        cause = causes[-1] if causes else condition.get("message", "")
-        return code, cause
-    return None
-
-
-def _kubelet_warning(api: Api, name: str) -> str:
-    """Returns a pending pod's last warning, or ''. Its status does not show a volume or a network that fails."""
-    with contextlib.suppress(RequestRefused):
-        events = (item for item in api.events(name) if item.get("reason", "").startswith("Failed"))
-        messages = [item["message"] for item in events if item["reason"] != "FailedScheduling"]
-        return f"pod {name} has not started: {shorten(messages[-1])}" if messages else ""
-    return ""
-
-
-def _head_creation_error(api: Api, run: str) -> str:
-    """Returns why the Job cannot create the head pod, or '' if no such event is visible."""
-    with contextlib.suppress(RequestRefused):
-        failed = [item["message"] for item in api.events(run) if item.get("reason") == "FailedCreate"]
-        return describe_head_failure(failed[-1], api.namespace) if failed else ""
-    return ""
-
-
-def _show_log(api: Api, pod: Manifest, shown: dict[str, int], show: Callable[[str], None]) -> None:
-    """Streams a pod's log until the pod exits, skipping the lines that were already shown."""
-    name = pod["metadata"]["name"]
-    try:
-        for number, line in enumerate(api.log(name, follow=True), 1):
-            if number > shown.get(name, 0):
-                shown[name] = number
-                show(line.decode(errors="replace"))
-    except Busy:  # an earlier head on a lost node must not hide the current one
-        if not is_terminating(pod) and exit_status(pod) is None:
-            raise
-    except FileNotFoundError:  # the pod has just been deleted
-        return
-    except RequestRefused as error:
-        if error.status != 400:  # 400: its container never started, or is already removed
-            raise

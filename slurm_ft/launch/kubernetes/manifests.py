@@ -108,8 +108,12 @@ def parse_volume(text: str) -> tuple[str, str]:
 def memory_quantity(text: str) -> str:
     """Converts a --mem value to a Kubernetes quantity, or to '' for 0, which means no limit. Raises UsageError."""
     size = parse_memory(text)
-    units = (("Ti", 2**40), ("Gi", 2**30), ("Mi", 2**20), ("Ki", 2**10), ("", 1))
-    return next(f"{size // factor}{unit}" for unit, factor in units if size % factor == 0) if size else ""
+    if not size:
+        return ""
+    for unit, factor in (("Ti", 2**40), ("Gi", 2**30), ("Mi", 2**20), ("Ki", 2**10)):
+        if size % factor == 0:
+            return f"{size // factor}{unit}"
+    return str(size)
 
 
 def base_pod(options: PodOptions, run: str, account: str) -> Manifest:

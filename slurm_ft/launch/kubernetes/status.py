@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from slurm_ft.launch.kubernetes.manifests import APP_NAME, CANCELLED, KILL_GRACE
@@ -18,16 +18,18 @@ CONFIG_ERRORS = frozenset(
 )
 
 
-def pending_reason(pod: Pod) -> str:
-    """Returns why a pod is stuck in Pending, or '' if it is starting normally, running or finished."""
+def pending_reason(pod: Pod) -> str | None:
+    """Returns why a pod is stuck in Pending, or None if it is starting normally, running or finished."""
     status = pod.get("status", {})
     name = pod["metadata"]["name"]
     if status.get("phase", "Pending") != "Pending":
-        return ""
+        return None
     for condition in status.get("conditions") or ():
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
             return _unscheduled_reason(name, condition.get("message", ""), condition.get("reason", ""))
-    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
+    init_containers = status.get("initContainerStatuses") or ()
+    containers = status.get("containerStatuses") or ()
+    for container in (*init_containers, *containers):
         waiting = container.get("state", {}).get("waiting") or {}
         reason = waiting.get("reason", "")
         message = shorten(waiting.get("message", ""))
@@ -35,7 +37,7 @@ def pending_reason(pod: Pod) -> str:
             return f"the image `{container['image']}` of pod {name} cannot be pulled: {message or reason}"
         if reason in CONFIG_ERRORS:
             return f"pod {name} cannot start: {message or reason}"
-    return ""
+    return None
 
 
 def _unscheduled_reason(name: str, message: str, reason: str) -> str:
@@ -73,8 +75,11 @@ def is_terminating(manifest: Mapping[str, Any]) -> bool:
 
 def final_condition(job: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the condition with which a Job has finished, or {} if it goes on."""
-    conditions = (_condition(job, kind) for kind in ("Complete", "Failed"))
-    return next((condition for condition in conditions if condition.get("status") == "True"), {})
+    for kind in ("Complete", "Failed"):
+        condition = _condition(job, kind)
+        if condition.get("status") == "True":
+            return condition
+    return {}
 
 
 def is_evicted(pod: Pod) -> bool:
@@ -96,7 +101,12 @@ def is_disrupted(pod: Pod) -> bool:
 
 
 def _condition(pod: Pod, kind: str) -> Mapping[str, Any]:
-    return next((item for item in pod.get("status", {}).get("conditions") or () if item["type"] == kind), {})
+    """Returns the condition of this type, or {} if the pod or Job does not have it."""
+    conditions: Sequence[Mapping[str, Any]] = pod.get("status", {}).get("conditions") or ()
+    for condition in conditions:
+        if condition["type"] == kind:
+            return condition
+    return {}
 
 
 class PodExit(NamedTuple):
@@ -110,8 +120,9 @@ def exit_status(pod: Pod) -> PodExit | None:
     The pod's phase is only the fallback, because it stays Running for as long as a sidecar runs.
     """
     status = pod.get("status", {})
-    where = f" on {node}" if (node := node_of(pod)) else ""
-    name = f"pod {pod['metadata']['name']}{where}"
+    name = f"pod {pod['metadata']['name']}"
+    if node := node_of(pod):
+        name += f" on {node}"
     if ended := _terminated(pod):
         code = int(ended.get("exitCode", 1))
         reason = ended.get("reason", "")

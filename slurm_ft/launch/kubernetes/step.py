@@ -51,20 +51,23 @@ class KubernetesStep(CoupledStep):
         self._manifests = {str(manifest["metadata"]["name"]): manifest for manifest in manifests}
         self._changed = asyncio.Event()
         self._cancelled = False
-        self._last_message = ""
+        self._last_message: str | None = None
         for name in self._manifests:
             pods.watch(name, self._changed.set)
         self._force_delete_task: asyncio.Task[None] | None = None
         self._create_task = asyncio.ensure_future(self._create_pods()) if new else None
 
     async def wait(self) -> Ended:
-        ended = await self._create_task if self._create_task else None
-        if self._create_task is None:
+        ended = None
+        if self._create_task is not None:
+            ended = await self._create_task
+        else:
             self._eviction = await self._missed_eviction()
         while ended is None:
             self._changed.clear()
             pods = {name: await self._pods.get(name) for name in self._manifests}
-            self._eviction = self._eviction or _eviction(pods)  # remembered, because the pod is about to disappear
+            if self._eviction is None:
+                self._eviction = _eviction(pods)  # remembered, because the pod is about to disappear
             ended = step_result(pods, self._cancelled) or self._check_room(pods)
             if ended is None:
                 self._report(_first_pending_reason(pods))
@@ -84,6 +87,7 @@ class KubernetesStep(CoupledStep):
         return None
 
     def _check_room(self, pods: Mapping[str, Manifest | None]) -> Ended | None:
+        """Ends the job step if it has a callback for that, and a pod has been unschedulable for EXCLUSION_TIMEOUT."""
         lacks_room = any(pod and is_unschedulable(pod) for pod in pods.values())
         if self._on_no_room is None or not lacks_room:
             self._unschedulable_since = math.inf
@@ -150,7 +154,7 @@ class KubernetesStep(CoupledStep):
             await wait_for(self._changed.wait(), seconds)
         self._changed.clear()
 
-    def _report(self, message: str) -> None:
+    def _report(self, message: str | None) -> None:
         """Tells the user why a pod is not starting, unless the reason is unchanged."""
         if message and message != self._last_message:
             self._note(message)
@@ -189,10 +193,11 @@ def _first_failed(pods: Mapping[str, Manifest | None]) -> int | None:
     return None
 
 
-def _first_pending_reason(pods: Mapping[str, Manifest | None]) -> str:
-    reasons = (pending_reason(pod) for pod in pods.values() if pod)
-    reason = next(filter(None, reasons), "")
-    return reason and f"{reason} (`--timeout launch=` sets how long it may wait)"
+def _first_pending_reason(pods: Mapping[str, Manifest | None]) -> str | None:
+    for pod in filter(None, pods.values()):
+        if reason := pending_reason(pod):
+            return f"{reason} (`--timeout launch=` sets how long it may wait)"
+    return None
 
 
 def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:
@@ -204,11 +209,13 @@ def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:
 
 def step_result(pods: Mapping[str, Manifest | None], cancelled: bool) -> Ended | None:
     """Returns the job step's result once a pod has failed or vanished, or all pods have succeeded; else None."""
-    gone = next((name for name, pod in pods.items() if pod is None), None)
     exits = [ended for pod in pods.values() if pod is not None and (ended := exit_status(pod))]
-    failed = next((ended for ended in exits if ended.code), None)
-    if failed:
-        return Ended(*failed)
-    if gone is not None:
-        return Ended(None, "the job step was cancelled" if cancelled else f"pod {gone} was deleted")
-    return Ended(*exits[0]) if len(exits) == len(pods) else None
+    for ended in exits:
+        if ended.code:
+            return Ended(ended.code, ended.what)
+    for name, pod in pods.items():
+        if pod is None:
+            return Ended(None, "the job step was cancelled" if cancelled else f"pod {name} was deleted")
+    if len(exits) < len(pods):
+        return None
+    return Ended(exits[0].code, exits[0].what)

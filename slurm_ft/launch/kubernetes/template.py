@@ -36,12 +36,12 @@ def without_nulls(node: Any) -> Any:
     return [without_nulls(item) for item in node if item is not None] if isinstance(node, list) else node
 
 
-def find_type_error(node: Any, schema: Any = SCHEMA, path: str = "") -> str:
-    """Describes the first field that is missing or has the wrong type. Returns '' if all are valid."""
+def find_type_error(node: Any, schema: Any = SCHEMA, path: str = "") -> str | None:
+    """Describes the first field that is missing or has the wrong type. Returns None if all are valid."""
     if not isinstance(node, type(schema)):
         return f"`{path}` is {node!r} and must be a {TYPE_NAMES[type(schema)]}"
     if isinstance(schema, str):
-        return ""
+        return None
     if isinstance(schema, list):
         for key in REQUIRED_KEYS.get(path.rpartition(".")[2], ()):
             if any(isinstance(item, dict) and key not in item for item in node):
@@ -49,4 +49,7 @@ def find_type_error(node: Any, schema: Any = SCHEMA, path: str = "") -> str:
         parts = [(item, schema[0], f"{path}[{index}]") for index, item in enumerate(node)]
     else:
         parts = [(node[key], child, f"{path}.{key}".lstrip(".")) for key, child in schema.items() if key in node]
-    return next(filter(None, (find_type_error(*part) for part in parts)), "")
+    for part in parts:
+        if error := find_type_error(*part):
+            return error
+    return None

@@ -66,8 +66,11 @@ class KubernetesWatch:
         This includes nodes that have just gone silent, because the scheduler uses a dead node for another minute.
         """
         state = self._supervisor.state
-        silent = (host for r in state.replicas if r.failure and not r.failure.launch for host in r.suspects)
-        return state.bad_nodes | {state.nodes[host] for host in (*state.lost, *silent) if host in state.nodes}
+        hosts = list(state.lost)
+        for replica in state.replicas:
+            if replica.failure and not replica.failure.launch:
+                hosts += replica.suspects
+        return state.bad_nodes | {state.nodes[host] for host in hosts if host in state.nodes}
 
     def is_usable(self, standby: StandbyRequest) -> bool:
         """Returns False for a standby that is being deleted, or whose node was found bad after it started."""
@@ -100,26 +103,34 @@ class KubernetesWatch:
         avoided = self.avoided_nodes()
         obsolete = [name for name, pod in pods.items() if name not in owners and self._is_obsolete(pod, avoided)]
         for name, pod in pods.items():
-            host = pod["metadata"]["labels"].get(HOST)
-            node = node_of(pod)
-            state = self._supervisor.state
-            is_leaving = is_terminating(pod) or name in obsolete
-            is_spare = _is_standby(pod) and host in state.spares and not is_leaving
-            has_new_node = bool(node) and state.nodes.get(host) != node
-            if has_new_node and (name in owners or is_spare):
-                self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
+            if name in owners or (name not in obsolete and self._is_on_spare(pod)):
+                self._record_placement(name, pod)
         for name in obsolete:
             await asyncio.to_thread(self._api.delete, "Pod", name, KILL_GRACE)
         await self._release({name: pod for name, pod in pods.items() if is_evicted(pod)})
+
+    def _is_on_spare(self, pod: Manifest) -> bool:
+        """Returns whether the pod is the standby of a spare node, and is not being deleted."""
+        if not _is_standby(pod) or is_terminating(pod):
+            return False
+        return pod["metadata"]["labels"].get(HOST) in self._supervisor.state.spares
+
+    def _record_placement(self, name: str, pod: Manifest) -> None:
+        """Records the Kubernetes node that the pod runs on, unless the run knows it already."""
+        host = pod["metadata"]["labels"].get(HOST)
+        node = node_of(pod)
+        if node and self._supervisor.state.nodes.get(host) != node:
+            self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
 
     async def _release(self, evicted: Mapping[str, Manifest]) -> None:
         """Lets evicted pods exit, after a checkpoint if one is needed."""
         if unseen := evicted.keys() - self._may_wait.keys():
             may_wait = await asyncio.to_thread(run_outlasts, self._api, evicted[min(unseen)])
             self._may_wait |= dict.fromkeys(unseen, may_wait)
-        evicted = {name: pod for name, pod in evicted.items() if self._may_wait[name]}
-        released = self._prepare_evictions(evicted, self._owners()) if evicted else []
-        for name in released:
+        held = {name: pod for name, pod in evicted.items() if self._may_wait[name]}
+        if not held:
+            return
+        for name in self._prepare_evictions(held, self._owners()):
             await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {MAY_EXIT: "true"}}})
 
     def _owners(self) -> dict[str, Replica]:
@@ -140,9 +151,13 @@ class KubernetesWatch:
             return int(labels[EPOCH]) < self._epoch
         if not _is_standby(pod):
             return False
+        if node_of(pod) in avoided:
+            return True
+        if self._spec.replica.standby == "all":
+            return False
         # A standby that was not ready in time holds the GPUs that the replica's own pod needs.
-        launched = (host for r in self._supervisor.state.replicas if r.state in STEP_EXISTS for host in r.hosts)
-        return node_of(pod) in avoided or (self._spec.replica.standby != "all" and labels[HOST] in launched)
+        launched = (replica for replica in self._supervisor.state.replicas if replica.state in STEP_EXISTS)
+        return any(labels[HOST] in replica.hosts for replica in launched)
 
     def _prepare_evictions(self, evicted: Mapping[str, Manifest], owners: Mapping[str, Replica]) -> list[str]:
         """Requests a checkpoint unless the other replicas train on. Returns the pods that may exit now."""
@@ -154,10 +169,15 @@ class KubernetesWatch:
         new = training - self._saved_for.keys()
         if new and can_save and not self._others_train_on(owners):
             self._saved_for |= dict.fromkeys(new, time.monotonic())
-            grace = evicted[min(new)]["spec"].get("terminationGracePeriodSeconds", 0)
-            timeout = max(self._spec.policy.save_within, grace - self._spec.policy.stop_grace)
-            self._stopper.save(f"pod {min(new)} is being evicted", timeout)
+            first = min(new)
+            self._request_save(first, evicted[first])
         return [name for name in waiting if name not in training or not self._is_saving(name, owners[name])]
+
+    def _request_save(self, name: str, pod: Manifest) -> None:
+        """Requests a checkpoint, which may use the pod's grace period except for the time to stop its ranks."""
+        policy = self._spec.policy
+        grace = pod["spec"].get("terminationGracePeriodSeconds", 0)
+        self._stopper.save(f"pod {name} is being evicted", max(policy.save_within, grace - policy.stop_grace))
 
     def _others_train_on(self, owners: Mapping[str, Replica]) -> bool:
         """Returns whether a quorum stays. Fewer replicas have the state too, but may be unable to save it later."""
@@ -169,7 +189,10 @@ class KubernetesWatch:
         return state.uses_torchft and others >= state.required_replicas(self._spec.policy.min_replicas)
 
     def _is_saving(self, pod: str, replica: Replica) -> bool:
-        """A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`."""
+        """Returns whether the replica of an evicted pod may still be writing its checkpoint.
+
+        A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`.
+        """
         state = self._supervisor.state
         waited = time.monotonic() - self._saved_for.get(pod, -math.inf)
         unconfirmed = bool(self._spec.replica.save_signal) and waited < self._spec.policy.save_within

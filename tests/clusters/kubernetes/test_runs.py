@@ -15,7 +15,7 @@ import pytest
 from slurm_ft import Run
 from slurm_ft.core.events import Kind
 from slurm_ft.launch.kubernetes.api import Api
-from slurm_ft.launch.kubernetes.job import follow
+from slurm_ft.launch.kubernetes.following import follow
 from slurm_ft.launch.kubernetes.manifests import REQUIRED, container
 from slurm_ft.launch.kubernetes.node_affinity import prefer_node
 from slurm_ft.testing.images import CHECKOUT, IMAGE

@@ -24,8 +24,9 @@ from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError, UsageError
 from slurm_ft.launch.base import Ended, StepRequest
 from slurm_ft.launch.kubernetes import pods
 from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
+from slurm_ft.launch.kubernetes.following import follow
 from slurm_ft.launch.kubernetes.head_pod import replacement_pod
-from slurm_ft.launch.kubernetes.job import follow, prepare, read_template, submit
+from slurm_ft.launch.kubernetes.job import prepare, read_template, submit
 from slurm_ft.launch.kubernetes.manifests import (
     HEAD,
     HEAD_FILE,
@@ -174,9 +175,9 @@ def _unscheduled(message: str) -> Manifest:
 @pytest.mark.parametrize(
     ("pod", "expected"),
     [
-        (_pod(), ""),
-        (_pod(phase="Running"), ""),
-        (_waiting("ContainerCreating", ""), ""),
+        (_pod(), None),
+        (_pod(phase="Running"), None),
+        (_waiting("ContainerCreating", ""), None),
         (
             _waiting("ImagePullBackOff", "not found"),
             "the image `rocm:typo` of pod p cannot be pulled: not found",
@@ -196,7 +197,7 @@ def _unscheduled(message: str) -> Manifest:
         ),
     ],
 )
-def test_pending_reason(pod: Manifest, expected: str) -> None:
+def test_pending_reason(pod: Manifest, expected: str | None) -> None:
     assert pending_reason(pod) == expected
 
 

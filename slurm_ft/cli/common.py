@@ -52,14 +52,9 @@ class Configured(click.Command):
         is_command_line = ctx.parent is not None and not ctx.resilient_parsing
         if takes_separator_as_folder and is_command_line:
             raise UsageError(f"{own_args[-1]} has no value before `--`", "name a folder; a shell variable may be unset")
-        keys_by_parameter = {
-            item.name: key for item in self.params for key in self.keys if item.name in PARAMETERS.get(key, (key,))
-        }
-        if keys_by_parameter and not ctx.resilient_parsing and not {"-h", "--help"} & set(own_args):
-            defaults = current_settings().defaults()
-            ctx.default_map = {
-                name: defaults[key] for name, key in keys_by_parameter.items() if name and key in defaults
-            }
+        wants_help = "-h" in own_args or "--help" in own_args
+        if not wants_help and not ctx.resilient_parsing:
+            self._load_defaults(ctx)
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -68,13 +63,26 @@ class Configured(click.Command):
                 raise UsageError(f"there is no option {error.option_name}", hint) from None
             raise
 
+    def _load_defaults(self, ctx: click.Context) -> None:
+        """Makes the settings the defaults of the parameters. Reads no file if no parameter has a setting."""
+        keys_by_parameter = {}
+        for item in self.params:
+            for key in self.keys:
+                if item.name and item.name in PARAMETERS.get(key, (key,)):
+                    keys_by_parameter[item.name] = key
+        if keys_by_parameter:
+            defaults = current_settings().defaults()
+            ctx.default_map = {name: defaults[key] for name, key in keys_by_parameter.items() if key in defaults}
 
-def _hint_for_option(name: str, own_args: list[str], has_separator: bool) -> str:
-    """Returns a hint for an option that is sbatch's, torchrun's or the program's, or ""."""
+
+def _hint_for_option(name: str, own_args: list[str], has_separator: bool) -> str | None:
+    """Returns a hint if an unknown option is sbatch's, torchrun's or the program's."""
     if hint := FOREIGN_OPTIONS.get(name.replace("_", "-")):
         return hint
     follows_script = any(word.endswith((".py", ".sh")) for word in takewhile(lambda word: word != name, own_args))
-    return "put `--` in front of your program and its options" if follows_script and not has_separator else ""
+    if follows_script and not has_separator:
+        return "put `--` in front of your program and its options"
+    return None
 
 
 def current_settings() -> config.Settings:

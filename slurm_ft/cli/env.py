@@ -78,7 +78,12 @@ def _rank() -> Iterator[VariableRow]:
     names = rank_environment({}, context, {}, ())
     with_own = rank_environment(dict.fromkeys(names, "own"), context, {}, ())
     for name in sorted(names):
-        what = "set-if-unset" if with_own[name] == "own" else "extended" if "own" in with_own[name] else "set"
+        if with_own[name] == "own":
+            what = "set-if-unset"
+        elif "own" in with_own[name]:
+            what = "extended"
+        else:
+            what = "set"
         yield VariableRow("rank", name, what, MEANINGS.get(name, RANK_DEFAULT_REASONS.get(name, "-")))
 
 

@@ -16,21 +16,21 @@ def secret_spans(argv: Sequence[bytes]) -> list[tuple[int, int]]:
     """Returns the (start, end) offsets of the `--env` values in the NUL-separated command line."""
     spans = []
     offset = 0
-    is_value = False
+    follows_option = False
     for argument in argv:
         if argument == b"--":
             break
-        text = (
-            argument.removeprefix(OPTION + b"=")
-            if argument.startswith(OPTION + b"=")
-            else argument
-            if is_value
-            else b""
-        )
-        _, equals, value = text.partition(b"=")
-        if equals and value:
-            spans.append((offset + len(argument) - len(value), offset + len(argument)))
-        is_value = argument == OPTION
+        if argument.startswith(OPTION + b"="):
+            assignment = argument.removeprefix(OPTION + b"=")
+        elif follows_option:
+            assignment = argument
+        else:
+            assignment = b""
+        _, _, value = assignment.partition(b"=")
+        if value:
+            end = offset + len(argument)
+            spans.append((end - len(value), end))
+        follows_option = argument == OPTION
         offset += len(argument) + 1
     return spans
 

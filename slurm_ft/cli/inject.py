@@ -19,7 +19,7 @@ from slurm_ft.core.roles import replicas_of, role_of, with_role
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
-from slurm_ft.faults.planning import schedule_faults
+from slurm_ft.faults.planning import PlannedFault, schedule_faults
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
@@ -38,11 +38,11 @@ def _validate_kinds(ctx: click.Context, param: click.Parameter, values: tuple[st
 
 
 def _fault_list() -> str:
-    rows = [
-        f"  {'exit:N' if name == 'exit' else name:<13} {fault.target}: {fault.what}"
-        + (f" ({fault.lasts:g} s)" if fault.lasts else "")
-        for name, fault in FAULTS.items()
-    ]
+    rows = []
+    for name, fault in FAULTS.items():
+        kind = "exit:N" if name == "exit" else name
+        duration = f" ({fault.lasts:g} s)" if fault.lasts else ""
+        rows.append(f"  {kind:<13} {fault.target}: {fault.what}{duration}")
     return "\b\nFault kinds, with target, effect and default duration:\n" + "\n".join(rows)
 
 
@@ -98,7 +98,9 @@ def inject_command(
     """
     if role is not None and (replica is not None or every is not None):
         raise UsageError("--role selects the target replica", "remove --replica and --every, or --role")
-    deadline = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
+    if wait is None:
+        wait = 0.0 if at_step is None else WAIT_SECONDS
+    deadline = Deadline(wait)
     if every is None:
         kind = _single_kind(kinds)
         paths = control.await_run(run, runs_folder, deadline)
@@ -117,7 +119,10 @@ def inject_command(
         for fault in schedule:
             click.echo(f"{fault.at:8.1f} s  {fault.kind}")
         return
-    paths = control.await_run(run, runs_folder, deadline)
+    _inject_schedule(control.await_run(run, runs_folder, deadline), schedule, deadline)
+
+
+def _inject_schedule(paths: RunPaths, schedule: Sequence[PlannedFault], deadline: Deadline) -> None:
     watch = RunWatch(paths)
     control.await_step(watch, None, None, deadline)
     replica_spec = RunSpec.from_json(read_json(paths.spec)).replica
@@ -134,6 +139,7 @@ def _single_kind(kinds: tuple[str, ...]) -> str:
 
 
 def _choose_replica(paths: RunPaths, kind: str, role: str | None, deadline: Deadline) -> int:
+    """Returns the target without --replica: the role's first running replica, or else the run's only replica."""
     watch = RunWatch(paths)
     control.await_step(watch, None, None, deadline)
     roles = watch.ledger.state.roles
@@ -174,9 +180,9 @@ def _describe_target(kind: str, replica: int | None, rank: int) -> str:
 
 
 def _print_result(roles: Sequence[str], result: InjectionResult) -> None:
-    target = (
-        _describe_target(result.fault.kind, result.replica, result.rank) if result.replica is not None else "the run"
-    )
+    target = "the run"
+    if result.replica is not None:
+        target = _describe_target(result.fault.kind, result.replica, result.rank)
     target = with_role(target, role_of(roles, result.replica))
     outcome = f"not injected: {result.error}" if result.error else f"injected into {target}"
     common.print_message(f"{result.fault.at:8.1f} s  {result.fault.kind}: {outcome}")

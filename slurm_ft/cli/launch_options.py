@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,21 @@ INHERITED = ("gpu-bind", "gpus-per-task")
 """Options that srun also reads from the job's environment."""
 
 
+@dataclass(frozen=True)
+class _Launch:
+    """What a command's srun or launcher asks for.
+
+    Attributes:
+        nodes: The number of nodes, or None if it leaves that open.
+        tasks_per_node: How often the rest of the command runs on each node, or None without an srun or a launcher.
+        srun: srun's options by long name, or None without an srun.
+    """
+
+    nodes: int | None = None
+    tasks_per_node: int | None = None
+    srun: dict[str, str] | None = None
+
+
 def apply_launch_options(
     options: dict[str, Any],
     job_nodes: int | None = None,
@@ -34,18 +50,12 @@ def apply_launch_options(
     `job_nodes` is the size of the current Slurm job, if the run uses it, and `environ` its environment.
     `given` are the options that the user has set somewhere other than on this command line.
     """
-    usable = max(1, job_nodes - options["spares"]) if job_nodes else None
-    environ = environ if job_nodes else {}
-    srun = tasks = launch_nodes = None
-    if detect_launcher(options["command"]) == "srun":
-        srun, options["command"] = srun_syntax.split(options["command"][1:])
-        srun_options.check(srun, options["command"])
-        listed = {"nodes": str(len(expand(srun["nodelist"])))} if "/" not in srun.get("nodelist", "/") else {}
-        launch_nodes, tasks = srun_options.layout(listed | srun, environ, usable)
-    elif launcher := find_launcher(options["command"], os.environ):
-        nodes = requested_nodes(launcher) or usable or 1
-        launch_nodes = nodes if nodes > 1 else None  # a launcher for one node says nothing about the others
-        tasks = 1
+    usable = None
+    if job_nodes:
+        usable = max(1, job_nodes - options["spares"])
+    else:
+        environ = {}
+    launch = _read_launch(options, usable, environ)
 
     def is_set(name: str) -> bool:
         return name in given or is_explicit(name)
@@ -56,31 +66,55 @@ def apply_launch_options(
             replicas=options["replicas"],
             nodes_per_replica=options["nodes_per_replica"] if is_set("nodes_per_replica") else None,
             has_minimum=is_set("min_replicas"),
-            launch_nodes=launch_nodes,
+            launch_nodes=launch.nodes,
             nodes=usable,
         )
     )
     options.update(replicas=layout.replicas, nodes_per_replica=layout.nodes_per_replica, layout=layout.origin)
-    if tasks is None:
+    if launch.tasks_per_node is None:
         return
-    options["output"] = "labeled" if "label" in (srun or ()) else "plain"
+    is_labeled = launch.srun is not None and "label" in launch.srun
+    options["output"] = "labeled" if is_labeled else "plain"
     if options["ranks_per_node"] is None:
-        options["ranks_per_node"] = tasks
+        options["ranks_per_node"] = launch.tasks_per_node
     _keep_world_size(options, environ, job_nodes or 1)
-    if srun is not None:
-        _apply_srun(options, srun, environ)
-        if options["ranks_per_node"] == tasks:  # otherwise the ranks are not that srun's tasks
-            options["srun_mpi"] = srun.get("mpi", "default")
+    if launch.srun is not None:
+        _apply_srun(options, launch.srun, environ)
+        if options["ranks_per_node"] == launch.tasks_per_node:  # otherwise the ranks are not that srun's tasks
+            options["srun_mpi"] = launch.srun.get("mpi", "default")
+
+
+def _read_launch(options: dict[str, Any], usable: int | None, environ: Mapping[str, str]) -> _Launch:
+    """Reads the command's srun or launcher, and removes an srun from it. `usable` counts nodes other than spares."""
+    if detect_launcher(options["command"]) == "srun":
+        srun, options["command"] = srun_syntax.split(options["command"][1:])
+        srun_options.check(srun, options["command"])
+        implied = {}
+        if "nodelist" in srun and "/" not in srun["nodelist"]:  # with a slash, it names a file
+            implied["nodes"] = str(len(expand(srun["nodelist"])))
+        nodes, tasks_per_node = srun_options.layout(implied | srun, environ, usable)
+        return _Launch(nodes, tasks_per_node, srun)
+    launcher = find_launcher(options["command"], os.environ)
+    if not launcher:
+        return _Launch()
+    requested = requested_nodes(launcher) or usable or 1
+    if requested > 1:
+        return _Launch(nodes=requested, tasks_per_node=1)
+    return _Launch(tasks_per_node=1)  # a launcher for one node says nothing about the others
 
 
 def _keep_world_size(options: dict[str, Any], environ: Mapping[str, str], job_nodes: int) -> None:
     """Keeps the script's WORLD_SIZE for a command that starts a node's processes itself, not counting the spares."""
+    if options["ranks_per_node"] != 1:
+        return
     total = environ.get("WORLD_SIZE", "")
     gpus = environ.get("SLURM_GPUS_ON_NODE", "")
-    if total.isdecimal() and gpus.isdecimal() and options["ranks_per_node"] == 1:
-        size = options["nodes_per_replica"] * int(gpus)
-        if int(total) in (size, job_nodes * int(gpus)):
-            options["environment"] = [f"WORLD_SIZE={size}", *options["environment"]]
+    if not total.isdecimal() or not gpus.isdecimal():
+        return
+    replica_gpus = options["nodes_per_replica"] * int(gpus)
+    job_gpus = job_nodes * int(gpus)
+    if int(total) in (replica_gpus, job_gpus):
+        options["environment"] = [f"WORLD_SIZE={replica_gpus}", *options["environment"]]
 
 
 def _apply_srun(options: dict[str, Any], srun: dict[str, str], environ: Mapping[str, str]) -> None:
@@ -97,13 +131,15 @@ def _apply_srun(options: dict[str, Any], srun: dict[str, str], environ: Mapping[
     options["srun_args"] = []
     for name, value in srun.items():
         option = srun_syntax.format_option(name, value)
-        if environ and (name in srun_options.FORWARDED or name not in srun_syntax.NAMES):
+        can_forward = name in srun_options.FORWARDED or name not in srun_syntax.NAMES
+        if environ and can_forward:
             options["srun_args"].append(option)
         elif not _is_honored(name, value, options, environ):
             warn(f"srun: ignoring {option} ({srun_options.IGNORED.get(name, 'not supported')})")
 
 
 def _is_honored(name: str, value: str, options: Mapping[str, Any], environ: Mapping[str, str]) -> bool:
+    """Returns whether the run already does what this srun option asks for."""
     match name:
         case "jobid":
             return value == environ.get("SLURM_JOB_ID")
@@ -122,6 +158,7 @@ def _is_honored(name: str, value: str, options: Mapping[str, Any], environ: Mapp
 
 
 def _change_directory(options: dict[str, Any], directory: str) -> None:
+    """Applies srun's --chdir to this process, without moving the run folder."""
     options.update({name: os.path.abspath(options[name]) for name in ("runs", "run_dir") if options[name]})
     try:
         os.chdir(directory)
@@ -137,8 +174,8 @@ def _apply_container(options: dict[str, Any], srun: dict[str, str]) -> None:
     options["image"] = srun.pop("container-image", "") or srun.pop("container", "")
     if not options["image"]:
         raise UsageError("srun's container image is empty", "check the variable that holds its name")
-    mounts = [mount.partition(":") for mount in srun.pop("container-mounts", "").split(",") if mount]
-    options["binds"] = (*(os.path.abspath(source) + colon + rest for source, colon, rest in mounts), *options["binds"])
+    mounts = [_with_absolute_source(mount) for mount in srun.pop("container-mounts", "").split(",") if mount]
+    options["binds"] = (*mounts, *options["binds"])
     variables = [name for name in srun.pop("container-env", "").split(",") if name in os.environ]
     options["environment"] = [*(f"{name}={os.environ[name]}" for name in variables), *options["environment"]]
     workdir = srun.pop("container-workdir", "")
@@ -146,3 +183,8 @@ def _apply_container(options: dict[str, Any], srun: dict[str, str]) -> None:
         options["command"] = ("env", f"--chdir={workdir}", *rank_argv(options["command"], "python3", options["hooks"]))
     names = [name for name in srun if "container-" in name]
     options["container_args"] = [srun_syntax.format_option(name, srun.pop(name)) for name in names]
+
+
+def _with_absolute_source(mount: str) -> str:
+    source, colon, rest = mount.partition(":")
+    return os.path.abspath(source) + colon + rest

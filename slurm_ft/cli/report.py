@@ -58,9 +58,11 @@ def report_command(
     Works during and after the run. With OTHER, compares two runs.
     `slurm-ft docs monitoring the-report` defines each number.
     """
-    paths = [runs.find(name, runs_folder) for name in (run, other)[: 1 if other is None else 2]]
-    if other is not None and (html or sacct):
-        raise UsageError(f"{'--html' if html else '--sacct'} is for one run", "remove the second run")
+    paths = [runs.find(run, runs_folder)]
+    if other is not None:
+        paths.append(runs.find(other, runs_folder))
+        if html or sacct:
+            raise UsageError(f"{'--html' if html else '--sacct'} is for one run", "remove the second run")
     if figure and not plot:
         raise UsageError("--figure is for --plot", "add --plot FILE")
     if plot:
@@ -111,7 +113,8 @@ def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
 def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
     computed = report.of_run(paths, queries_slurm=True)
     alive = liveness.is_alive(paths, computed.status, time.time())
-    common.warn("" if computed.sessions else f"`{paths.events}` has no events yet: the run has not started")
+    if not computed.sessions:
+        common.warn(f"`{paths.events}` has no events yet: the run has not started")
     accounts = None
     if sacct:
         events = list(event_log.read(paths.events))
@@ -119,7 +122,12 @@ def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
         accounts = accounting.reconcile(events, computed.incidents, rows, computed.status.ended)
     if as_json:
         value = report.to_json(computed, alive)
-        common.print_json(value if accounts is None else value | {"accounting": accounting.to_json(accounts)})
+        if accounts is not None:
+            value = value | {"accounting": accounting.to_json(accounts)}
+        common.print_json(value)
         return
-    for line in [*report.lines(computed, alive), *([] if accounts is None else accounting.lines(accounts))]:
+    lines = list(report.lines(computed, alive))
+    if accounts is not None:
+        lines += accounting.lines(accounts)
+    for line in lines:
         click.echo(line)

@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +47,7 @@ from slurm_ft.submit.placement import allocation_placement, check_gpus, local_pl
 from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.epilogue import handles_time_limit
 from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
-from slurm_ft.submit.scripts.script import without_suffix
+from slurm_ft.submit.scripts.script import Script, without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import outlast_signal, time_limit_alarm
 
@@ -73,10 +73,27 @@ def _given_options(options: dict[str, Any]) -> dict[str, Any]:
     lines = parse_options(shlex.split(os.environ[env.LINES]), "# SLURM_FT lines")
     overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
     layers = lines, explicit, overrides
-    repeated = {
-        name: [item for layer in layers for item in layer.get(name, ())] for name in ("environment", "timeouts")
-    }
-    return lines | explicit | overrides | repeated
+    given = lines | explicit | overrides
+    for name in ("environment", "timeouts"):  # these add up
+        given[name] = [item for layer in layers for item in layer.get(name, ())]
+    return given
+
+
+@dataclass(frozen=True)
+class _RunFolder:
+    """The folder of this command's run.
+
+    Attributes:
+        paths: The folder itself.
+        requested: The folder that the command has asked for. It differs if the job has used it for another run.
+        stage: The command's place among the runs of its job's script, or None outside a job.
+        warning: What the user should know about the choice.
+    """
+
+    paths: RunPaths
+    requested: str
+    stage: stages.StageChoice | None
+    warning: str | None = None
 
 
 class RunCommand(Configured, GroupedCommand):
@@ -111,76 +128,83 @@ def run_command(**options: Any) -> None:
     node. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top of the sbatch script; the
     command line overrides them.
     """
-    if env.SOCKET in os.environ:
-        raise UsageError(
-            f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
-            "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
-        )
+    _refuse_nesting()
     check_dashes(options["command"][:1], "the command line")
     is_plain_job = env.LINES not in os.environ  # `slurm-ft submit` has neither read nor checked its script
-    script = fetch_job_script(os.environ) if is_plain_job else None
-    os.environ.update(variables_for(script) if is_plain_job else {})
+    script = None
+    if is_plain_job:
+        script = fetch_job_script(os.environ)
+        os.environ.update(variables_for(script))
     given = _given_options(options)
     options |= given
     in_job = backend_of(options["cluster"]).uses_slurm
-    options["signal_is_warning"] = not options["save_signal"]
-    options["save_signal"] = options["save_signal"] or (job_signals.checkpoint_signal(os.environ) if in_job else "")
-    location = allocation_placement(os.environ) if in_job else None
-    if not options["name"] and in_job and os.environ.get("SLURM_JOB_NAME"):
-        options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
-    spec = checked_spec(options, given, len(location.hosts) if location else None, os.environ)
-    warn(*check_here(spec.replica))
-    runs = Path(options["runs"])
-    if location is None:
-        location = local_placement(spec, new_job_id(runs, spec.name))
-    if in_job:
-        check_gpus(location, os.environ)
-    job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
-    default = runs / f"{spec.name}-{os.environ.get(env.FIRST_JOB, location.job_id)}"
-    root = naming.expand(options["run_dir"] or str(default), job_id, os.environ)
-    stage = _stage_in_job(root, spec, options) if "SLURM_JOB_ID" in os.environ else None
-    root = stage.own.root if stage else root
-    is_named = bool(options["run_dir"])
-    paths, folder_warning = folder_in_job(root, spec, location.job_id, is_named) if in_job else (RunPaths(root), "")
-    spec = with_recorded_layout(spec, paths)
+    spec, location = _plan_run(options, given, in_job)
+    folder = _choose_folder(spec, location, options, in_job)
+    spec = with_recorded_layout(spec, folder.paths)
     if options["dry_run"]:
-        click.echo(dry_run(paths, spec, location))
+        click.echo(dry_run(folder.paths, spec, location))
         return
     if in_job and is_secondary_task(os.environ):
-        wait_for_first_task(paths.lease)
+        wait_for_first_task(folder.paths.lease)
         return
-    warn(folder_warning)
-    if stage:
-        paths.create()
-        queue_folder.hand_over(paths, os.environ)
-        stage.record(paths, os.environ)
-    if not paths.spec.exists():
-        _announce_new_run(paths, root, spec.name, options)
-    if backend_of(spec.cluster).can_requeue and (skip := skip_reason(paths, os.environ)):
-        mark_skipped(paths, location.job_id)
-        click.echo(skip.message, err=True)
-        sys.exit(skip.code)
+
+    _enter_folder(folder, spec.name, options)
+    _exit_if_skipped(folder.paths, spec, location)
     if in_job and is_plain_job:
         warn(*plain_job_warnings(script, len(location.hosts), spec.policy, os.environ))
-    has_own_ending = in_job and script is not None and "requeue" not in given and handles_time_limit(script)
+    has_own_ending = in_job and _script_handles_ending(script, given)
     if has_own_ending:
         warn("the script traps its --signal, so this run assumes --no-requeue: `#SBATCH --requeue` overrides that")
-    if has_own_ending or (stage and not stage.may_requeue):
+    stage_forbids_requeue = folder.stage is not None and not folder.stage.may_requeue
+    if has_own_ending or stage_forbids_requeue:
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
-    code = _supervise(paths, spec, location, options)
+
+    code = _supervise(folder.paths, spec, location, options)
     if has_own_ending and code == EXIT_TRY_AGAIN:
         outlast_signal(spec.policy, location.job_id)
     sys.exit(code)
 
 
-def _announce_new_run(paths: RunPaths, root: str, name: str, options: dict[str, Any]) -> None:
-    """Names an earlier run that the user may have meant to continue. The command has asked for the folder `root`."""
-    if paths.root != RunPaths(root).root:
-        click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
-    elif not options["run_dir"]:
-        warn_if_name_reused(Path(options["runs"]), name)
-    elif not naming.is_fixed(queued := os.environ.get(env.QUEUE_FOLDER, "")):
-        warn_if_name_reused(Path(queued).parent, name)  # earlier releases have put the script's runs there
+def _refuse_nesting() -> None:
+    if env.SOCKET in os.environ:
+        raise UsageError(
+            f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
+            "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
+        )
+
+
+def _plan_run(options: dict[str, Any], given: dict[str, Any], in_job: bool) -> tuple[RunSpec, HeadLocation]:
+    """Completes `options` from the job, and returns the checked run with its nodes. Raises UsageError."""
+    options["signal_is_warning"] = not options["save_signal"]
+    if not options["save_signal"]:
+        options["save_signal"] = job_signals.checkpoint_signal(os.environ) if in_job else ""
+    if not in_job:
+        spec = checked_spec(options, given, None, os.environ)
+        warn(*check_here(spec.replica))
+        return spec, local_placement(spec, new_job_id(Path(options["runs"]), spec.name))
+    location = allocation_placement(os.environ)
+    job_name = os.environ.get("SLURM_JOB_NAME")
+    if job_name and not options["name"]:
+        options["name"] = folder_name(without_suffix(job_name))
+    spec = checked_spec(options, given, len(location.hosts), os.environ)
+    warn(*check_here(spec.replica))
+    check_gpus(location, os.environ)
+    return spec, location
+
+
+def _choose_folder(spec: RunSpec, location: HeadLocation, options: dict[str, Any], in_job: bool) -> _RunFolder:
+    job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
+    first_job_id = os.environ.get(env.FIRST_JOB, location.job_id)
+    default = Path(options["runs"]) / f"{spec.name}-{first_job_id}"
+    root = naming.expand(options["run_dir"] or str(default), job_id, os.environ)
+    stage = None
+    if "SLURM_JOB_ID" in os.environ:  # also for a local run inside a job
+        stage = _stage_in_job(root, spec, options)
+        root = stage.own.root
+    if not in_job:
+        return _RunFolder(RunPaths(root), root, stage)
+    paths, warning = folder_in_job(root, spec, location.job_id, is_named=bool(options["run_dir"]))
+    return _RunFolder(paths, root, stage, warning)
 
 
 def _stage_in_job(root: str, spec: RunSpec, options: dict[str, Any]) -> stages.StageChoice:
@@ -190,6 +214,46 @@ def _stage_in_job(root: str, spec: RunSpec, options: dict[str, Any]) -> stages.S
     if not is_secondary_task(os.environ):
         warn(warning, stage.warning)
     return stage
+
+
+def _enter_folder(folder: _RunFolder, name: str, options: dict[str, Any]) -> None:
+    """Records that the job uses this folder, and tells the user if that starts a new run."""
+    warn(folder.warning)
+    if folder.stage is not None:
+        folder.paths.create()
+        queue_folder.hand_over(folder.paths, os.environ)
+        folder.stage.record(folder.paths, os.environ)
+    if not folder.paths.spec.exists():
+        _announce_new_run(folder, name, options)
+
+
+def _announce_new_run(folder: _RunFolder, name: str, options: dict[str, Any]) -> None:
+    """Names an earlier run that the user may have meant to continue."""
+    root = folder.requested
+    queued = os.environ.get(env.QUEUE_FOLDER, "")
+    if folder.paths.root != RunPaths(root).root:
+        click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
+    elif not options["run_dir"]:
+        warn_if_name_reused(Path(options["runs"]), name)
+    elif not naming.is_fixed(queued):
+        warn_if_name_reused(Path(queued).parent, name)  # earlier releases have put the script's runs there
+
+
+def _exit_if_skipped(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> None:
+    """Exits if this job must not continue the run, for example because an earlier job has finished it."""
+    if not backend_of(spec.cluster).can_requeue:
+        return
+    if skip := skip_reason(paths, os.environ):
+        mark_skipped(paths, location.job_id)
+        click.echo(skip.message, err=True)
+        sys.exit(skip.code)
+
+
+def _script_handles_ending(script: Script | None, given: dict[str, Any]) -> bool:
+    """Returns whether the job's script reacts to the time limit itself, and the user has not decided on requeues."""
+    if script is None or "requeue" in given:
+        return False
+    return handles_time_limit(script)
 
 
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:

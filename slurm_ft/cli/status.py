@@ -92,7 +92,11 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
         *story.last_failure_lines(ledger),
     ]
     protection = training.protection_lines(summary) if whole.ended != EXIT_DONE else []  # nothing is left to lose
-    for line in (*lines, *status.note_lines(whole), *table, *(["", *protection] if protection else [])):
+    lines += status.note_lines(whole)
+    lines += table
+    if protection:
+        lines += ["", *protection]
+    for line in lines:
         click.echo(line)
 
 
@@ -104,14 +108,19 @@ def _await_submission(paths: RunPaths) -> int:
     continuations = [current.job_id, *links_after(paths, current.job_id)] if current.started else []
     if current.queued is None or current.queued.job_id in continuations:
         return 0
-    job = current.queued.job_id
+    return _await_start(paths, current.queued.job_id)
+
+
+def _await_start(paths: RunPaths, job: str) -> int:
+    """Returns where the events of a queued job begin, once it starts the run. Raises RunFailed if it never does."""
     gone = JobWatch(paths, job, common.print_message, cluster=cluster_of(os.environ))
     while True:
         has_ended = gone()
         current = runs.read(paths, time.time()).status
         array = array_id_of(paths, current.job_id).partition("_")[0]
         is_local = current.cluster == "local"
-        if current.started and (is_local or job in (current.job_id, array)):
+        may_be_this_job = is_local or job in (current.job_id, array)  # a local run has an ID of its own
+        if current.started and may_be_this_job:
             start = liveness.session_start(paths, 0, job if is_local else current.job_id)
             if start is not None:
                 return start

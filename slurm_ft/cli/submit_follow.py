@@ -42,56 +42,134 @@ def follow_run(
 
     The job of a script may choose another folder than `paths`.
     """
-    submitted_at = time.time()
-    uses_slurm = backend_of(cluster).uses_slurm
-    gone: Callable[[], bool] = _watch(paths, job_id, slurm_cluster) if uses_slurm else liveness.AbandonedCheck(paths)
-    terminal = sys.stderr.isatty() and sys.stdin.isatty()
-    history: int | None = None
-    while True:
-        try:
-            chosen = await_run_folder(paths, job_id, submitted_at, gone) if is_script else paths
-            if chosen.root != paths.root:
-                click.echo(f"the job's run folder is {chosen.root}", err=True)
-                paths = chosen
-                end = log_size(paths.events)
-                start = liveness.session_start(paths, 0, job_id)
-                since = end if start is None else start
-                gone = _watch(paths, job_id, slurm_cluster)
-                is_script = False
-            since = _await_start(paths, since, gone) if since else 0
-            code = follow(
-                paths,
-                sys.stdout,
-                sys.stdout.isatty(),
-                gone,
-                history=history,
-                since=since,
-                verbose=verbose,
-                columns=COLUMNS,
-                summary_follows=True,
-            )
-            next_job = _next_job(paths, job_id, code, slurm_cluster, since) if uses_slurm else ""
-        except KeyboardInterrupt:
-            history = 0  # what was shown is not shown again
-            answer = click.prompt("\nstop the run, leave it running, or keep watching?", default="leave", err=True,
-                                  type=click.Choice(["stop", "leave", "watch"])) if terminal else "leave"  # fmt: skip
-            if answer == "watch":
-                continue
-            if answer == "stop":
-                control.stop(paths, [job_id, *requeue.links_after(paths, job_id)] if uses_slurm else [])
-                continue
-            click.echo(f"{DETACHED}; reattach with `slurm-ft status {paths.root} --follow`", err=True)
-            return 128 + signal.SIGINT
-        if next_job:
-            job_id = next_job
-            history = 0
-            gone = _watch(paths, next_job, slurm_cluster)
-            continue
+    return _RunFollower(paths, job_id, cluster, slurm_cluster, since, verbose, is_script).follow()
+
+
+class _RunFollower:
+    """Prints a run's events, one job after the other. Its fields let it continue where Ctrl-C has interrupted it."""
+
+    def __init__(
+        self, paths: RunPaths, job_id: str, cluster: str, slurm_cluster: str, since: int, verbose: bool, is_script: bool
+    ) -> None:
+        self._submitted_at = time.time()
+        self._uses_slurm = backend_of(cluster).uses_slurm
+        self._slurm_cluster = slurm_cluster
+        self._verbose = verbose
+        self._paths = paths
+        self._may_change_folder = is_script
+        self._job_id = job_id
+        self._since = since
+        self._history: int | None = None  # how many past events to print: all at first, and none a second time
+        self._gone: Callable[[], bool] = self._watch(job_id) if self._uses_slurm else liveness.AbandonedCheck(paths)
+        self._can_prompt = sys.stderr.isatty() and sys.stdin.isatty()
+
+    def follow(self) -> int:
+        while True:
+            try:
+                code = self._follow_job()
+                next_job = self._next_job(code)
+            except KeyboardInterrupt:
+                self._history = 0
+                if self._stays_after_interrupt():
+                    continue
+                click.echo(f"{DETACHED}; reattach with `slurm-ft status {self._paths.root} --follow`", err=True)
+                return 128 + signal.SIGINT
+            if not next_job:
+                return self._finish(code)
+            self._job_id = next_job
+            self._history = 0
+            self._gone = self._watch(next_job)
+
+    def _follow_job(self) -> int | None:
+        """Prints the current job's events. Returns its exit code, or None if it has recorded none."""
+        if self._may_change_folder:
+            self._await_folder()
+        if self._since:
+            self._since = _await_start(self._paths, self._since, self._gone)
+        return follow(
+            self._paths,
+            sys.stdout,
+            sys.stdout.isatty(),
+            self._gone,
+            history=self._history,
+            since=self._since,
+            verbose=self._verbose,
+            columns=COLUMNS,
+            summary_follows=True,
+        )
+
+    def _await_folder(self) -> None:
+        """Waits until a script's job has chosen its run folder, and switches to that folder."""
+        chosen = await_run_folder(self._paths, self._job_id, self._submitted_at, self._gone)
+        if chosen.root == self._paths.root:
+            return
+        click.echo(f"the job's run folder is {chosen.root}", err=True)
+        self._paths = chosen
+        end = log_size(chosen.events)
+        start = liveness.session_start(chosen, 0, self._job_id)
+        self._since = end if start is None else start
+        self._gone = self._watch(self._job_id)
+        self._may_change_folder = False
+
+    def _stays_after_interrupt(self) -> bool:
+        """Asks the user what Ctrl-C means, and stops the run if that is the answer. Returns whether to follow on."""
+        if not self._can_prompt:
+            return False
+        choices = click.Choice(["stop", "leave", "watch"])
+        answer: str = click.prompt(
+            "\nstop the run, leave it running, or keep watching?", default="leave", err=True, type=choices
+        )
+        if answer == "stop":
+            jobs = [self._job_id, *requeue.links_after(self._paths, self._job_id)] if self._uses_slurm else []
+            control.stop(self._paths, jobs)
+        return answer in ("stop", "watch")
+
+    def _next_job(self, code: int | None) -> str | None:
+        """Returns the ID of the job that continues the run after one that has ended with `code`, if there is one."""
+        if not self._uses_slurm:
+            return None
         if code is None:
-            raise diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster) if uses_slurm else None)
-        for line in exit_summary(paths, code):
+            return self._next_in_chain()
+        if code == EXIT_TRY_AGAIN:
+            return self._await_continuation()
+        return None
+
+    def _next_in_chain(self) -> str | None:
+        """Returns the next job of a chain, which starts regardless of how this one has ended."""
+        links = requeue.links_after(self._paths, self._job_id)
+        if not links:
+            return None
+        click.echo(diagnose(self._paths, self._job_id, self._since, self._client()).message, err=True)
+        click.echo(requeue.describe_continuation(links[0], self._job_id), err=True)
+        return links[0]
+
+    def _await_continuation(self) -> str | None:
+        """Waits until a requeued or chained job has resumed the run, and returns its ID. Returns None if none does."""
+        # The next job may have started before this one's end was noticed; then the exit code is that job's.
+        ended = runs.read(self._paths, time.time()).status.job_id or self._job_id
+        continuation = wait_for_next_job(self._paths, ended, lambda: False)
+        if continuation is None:
+            return None
+        next_job, message = continuation
+        click.echo(message, err=True)
+        if wait_for_resume(self._paths, self._watch(next_job)):
+            return next_job
+        diagnose(self._paths, next_job, log_size(self._paths.events), self._client()).show()
+        return None
+
+    def _finish(self, code: int | None) -> int:
+        """Prints the run's summary and returns `code`. Without a code, raises an error that says why the job ended."""
+        if code is None:
+            raise diagnose(self._paths, self._job_id, self._since, self._client())
+        for line in exit_summary(self._paths, code):
             click.echo(line, err=True)
         return code
+
+    def _watch(self, job_id: str) -> JobWatch:
+        return JobWatch(self._paths, job_id, partial(click.echo, err=True), cluster=self._slurm_cluster)
+
+    def _client(self) -> SlurmClient | None:
+        return SlurmClient(cluster=self._slurm_cluster) if self._uses_slurm else None
 
 
 def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
@@ -102,30 +180,3 @@ def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
             return liveness.session_start(paths, since) or end
         time.sleep(POLL_SECONDS)
     return start
-
-
-def _watch(paths: RunPaths, job_id: str, slurm_cluster: str) -> JobWatch:
-    return JobWatch(paths, job_id, partial(click.echo, err=True), cluster=slurm_cluster)
-
-
-def _next_job(paths: RunPaths, job_id: str, code: int | None, slurm_cluster: str, since: int) -> str:
-    """Returns the ID of the job that continues the run, or ''. `code` is None if this job recorded no exit code."""
-    if code is None:  # the next job in a chain starts regardless of how this one ended
-        link = next(iter(requeue.links_after(paths, job_id)), "")
-        if link:
-            click.echo(diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster)).message, err=True)
-            click.echo(requeue.describe_continuation(link, job_id), err=True)
-        return link
-    if code != EXIT_TRY_AGAIN:
-        return ""
-    # The next job may have started before this one's end was noticed; then the exit code is that job's.
-    ended = runs.read(paths, time.time()).status.job_id or job_id
-    continuation = wait_for_next_job(paths, ended, lambda: False)
-    if continuation is None:
-        return ""
-    next_job, message = continuation
-    click.echo(message, err=True)
-    if wait_for_resume(paths, _watch(paths, next_job, slurm_cluster)):
-        return next_job
-    diagnose(paths, next_job, log_size(paths.events), SlurmClient(cluster=slurm_cluster)).show()
-    return ""

@@ -86,7 +86,8 @@ def copy(name: str, target: Path | None, dry_run: bool) -> None:
     content = text(name)
     training = program(name)
     target = target or Path(file_of(name))
-    target = target / file_of(name) if target.is_dir() else target
+    if target.is_dir():
+        target /= file_of(name)
     script_path = target.with_name(f"{name}.py")
     if dry_run:
         click.echo(f"# would write {target}" + (f" and {script_path}" if training else ""))
@@ -94,16 +95,14 @@ def copy(name: str, target: Path | None, dry_run: bool) -> None:
     if not _write(target, content):
         raise UsageError(f"`{target}` already exists", "choose another file name")
     if training:
-        common.print_message(
-            f"wrote {script_path}"
-            if _write(script_path, training)
-            else f"{script_path} already exists and was not changed"
-        )
-    hint = (
-        "see its header for how to launch it"
-        if name.endswith(SELF_CONTAINED)
-        else f"submit it with `slurm-ft submit {target}`"
-    )
+        if _write(script_path, training):
+            common.print_message(f"wrote {script_path}")
+        else:
+            common.print_message(f"{script_path} already exists and was not changed")
+    if name.endswith(SELF_CONTAINED):
+        hint = "see its header for how to launch it"
+    else:
+        hint = f"submit it with `slurm-ft submit {target}`"
     common.print_message(f"wrote {target}; {hint}")
 
 

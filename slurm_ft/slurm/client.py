@@ -185,9 +185,9 @@ class SlurmClient:
         if isinstance(result, Unreachable):
             return result
         if result.code:
-            return (
-                NoAccounting(result.error_line) if _NO_ACCOUNTING.search(result.err) else Unreachable(result.error_line)
-            )
+            if _NO_ACCOUNTING.search(result.err):
+                return NoAccounting(result.error_line)
+            return Unreachable(result.error_line)
         records = rows.account(result.out)
         if records is not None:
             return records
@@ -197,17 +197,17 @@ class SlurmClient:
 
     def log_files(self, job_id: int | str) -> list[Path]:
         """Returns the job's --output file and, if it differs, its --error file; [] if Slurm does not say."""
-        result = self._commands.execute("scontrol", "show", "job", _validate_id(job_id))
-        if isinstance(result, Unreachable) or result.code:
+        out = self._commands.output("scontrol", "show", "job", _validate_id(job_id))
+        if isinstance(out, Unreachable):
             return []
-        fields = dict(re.findall(r"^\s*(StdOut|StdErr)=(.+)$", result.out, re.MULTILINE))
+        fields = dict(re.findall(r"^\s*(StdOut|StdErr)=(.+)$", out, re.MULTILINE))
         names = dict.fromkeys(fields[key] for key in ("StdOut", "StdErr") if key in fields)
         return [_log_file(name, str(job_id)) for name in names]
 
     def gpus_by_host(self, job_id: int | str) -> dict[str, int]:
         """Returns the number of GPUs that the job has on each node, or {} if Slurm does not report it."""
-        result = self._commands.execute("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
-        return {} if isinstance(result, Unreachable) or result.code else rows.gpus_by_host(result.out)
+        out = self._commands.output("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
+        return {} if isinstance(out, Unreachable) else rows.gpus_by_host(out)
 
     def is_expedited(self, job_id: int | str) -> bool:
         """Returns whether the job is known to have --requeue=expedite."""
@@ -217,8 +217,8 @@ class SlurmClient:
     def submit_line(self, job_id: int | str) -> str:
         """Returns the command line that has submitted a job, or '' if the accounting does not have it."""
         options = ("--allocations", "--noheader", "--parsable2", "--format=SubmitLine")
-        result = self._commands.execute("sacct", f"--jobs={_validate_id(job_id)}", *options)
-        return "" if isinstance(result, Unreachable) or result.code else result.out.strip().partition("\n")[0]
+        out = self._commands.output("sacct", f"--jobs={_validate_id(job_id)}", *options)
+        return "" if isinstance(out, Unreachable) else out.strip().partition("\n")[0]
 
     def dependencies(self) -> dict[str, str] | Unreachable:
         """Returns the dependency of each of the user's pending jobs that has one, as squeue shows it."""
@@ -322,9 +322,11 @@ class SlurmClient:
         result = self._commands.execute("squeue", "--noheader", f"--jobs={_validate_id(job_id)}", "--format=%L|%k")
         if isinstance(result, Unreachable):
             return result
+        if result.code:
+            return Unreachable(result.error_line)
         left, separator, comment = result.out.strip().partition("|")
-        if result.code or not separator:
-            return Unreachable(result.error_line if result.code else parse_error("squeue", result))
+        if not separator:
+            return Unreachable(parse_error("squeue", result))
         return JobNote(read_time(left), "" if comment == "(null)" else comment)
 
     def preemption(self, job_id: int | str) -> Preemption | Unreachable | None:
@@ -333,9 +335,11 @@ class SlurmClient:
         result = self._commands.execute("squeue", "--noheader", *selection, extra=rows.TIME_FORMAT)
         if isinstance(result, Unreachable):
             return result
+        if result.code:
+            return Unreachable(result.error_line)
         fields = re.search(r"^([A-Z_]+)\|([^|\n]*)\|([^|\n]*)\|", result.out, re.MULTILINE)
-        if result.code or fields is None:
-            return Unreachable(result.error_line if result.code else parse_error("squeue", result))
+        if fields is None:
+            return Unreachable(parse_error("squeue", result))
         state, preempted_at, ends = fields.groups()
         if not preempted_at.isdigit():
             return None
@@ -374,7 +378,9 @@ class SlurmClient:
     def _reserved(self, reservation: str) -> frozenset[str]:
         """Returns the nodes of a reservation, or none if Slurm does not say."""
         result = self._commands.execute("scontrol", "--oneliner", "show", "reservation", reservation)
-        nodes = None if isinstance(result, Unreachable) else re.search(r" Nodes=([^(\s]+)", result.out)
+        if isinstance(result, Unreachable):
+            return frozenset()
+        nodes = re.search(r" Nodes=([^(\s]+)", result.out)
         return _hosts(nodes[1] if nodes else "")
 
     def exclude(self, job_id: int | str, hosts: Collection[str]) -> Done | Unreachable:
@@ -429,32 +435,11 @@ def _hosts(hostlist: str) -> frozenset[str]:
     return frozenset(expand(hostlist) if hostlist else ())
 
 
-def submission_candidates(text: str) -> list[SubmittedJob]:
-    """Returns the jobs that sbatch's output may name, in order. A site's wrapper can print other numbers too."""
-    for pattern in (r"Submitted batch job ([0-9]+)(?: on cluster (\S+))?", r"([0-9]+)(?:;(\S+))?"):
-        if matches := [match for line in text.splitlines() if (match := re.fullmatch(pattern, line.strip()))]:
-            return list(dict.fromkeys(SubmittedJob(match[1], match[2] or "") for match in matches))
-    return []
-
-
-def read_submission(text: str) -> SubmittedJob:
-    """Parses sbatch's output: `812345`, `812345;cluster` or `Submitted batch job 812345`, ignoring other lines.
-
-    Raises LaunchError if it contains no job ID.
-    """
-    if candidates := submission_candidates(text):
-        return candidates[0]
-    raise LaunchError(
-        f"sbatch printed no job ID; its output was {text.strip()!r}.",
-        "check `squeue --me` before you submit again",
-    )
-
-
 def cluster_of(environ: Mapping[str, str], options: Sequence[str] = ()) -> str:
     """Returns the cluster that the user selected with --clusters, -M or an environment variable, or ''.
 
     This may be a comma-separated list. For a job that slurm-ft submitted, use the cluster that sbatch reported
-    (`read_submission`) instead.
+    (`SubmittedJob.cluster`) instead.
     """
     argv = [argument for option in options for argument in option.split()]
     for argument, following in itertools.pairwise([*argv, ""]):

@@ -35,7 +35,9 @@ class JobSignal(NamedTuple):
 def step_warning_signal(environ: Mapping[str, str]) -> int:
     """Returns the time limit warning that Slurm sends to all job steps; 0 if there is none or it is a stop signal."""
     warning = parse_signal(environ.get(env.SIGNAL, ""))
-    return warning.number if warning is not None and not warning.batch and warning.number not in STOP_SIGNALS else 0
+    if warning is None or warning.batch or warning.number in STOP_SIGNALS:
+        return 0
+    return warning.number
 
 
 def nonfatal_signals(environ: Mapping[str, str]) -> set[int]:

@@ -63,24 +63,46 @@ def state(value: Json) -> StateField:
         value = value.get("current")
     if isinstance(value, list):
         return parse_states([str(word) for word in value])
-    return parse_state(str(value or ""))
+    return parse_state(_text(value))
 
 
 def exit_code(value: Json) -> ExitCode | None:
     """Parses an exit code: a wait status, "code:signal", or an object with return_code and signal."""
     if isinstance(value, Mapping) and "return_code" in value:
-        signal = value.get("signal")
-        killed = integer(signal.get("id", signal.get("signal_id", signal)) if isinstance(signal, Mapping) else signal)
-        known = killed or not isinstance(number(value["return_code"]), NoTime)
-        return ExitCode(integer(value["return_code"]), killed) if known else None
+        signal = _signal(value.get("signal"))
+        has_code = not isinstance(number(value["return_code"]), NoTime)
+        if not signal and not has_code:
+            return None
+        return ExitCode(integer(value["return_code"]), signal)
     parsed = number(value)
-    return parse_exit_code(str(value or "") if isinstance(parsed, NoTime) else str(parsed))
+    if isinstance(parsed, NoTime):
+        return parse_exit_code(_text(value))
+    return parse_exit_code(str(parsed))
+
+
+def _signal(value: Json) -> int:
+    """Parses a signal's number, which may be under "id" or "signal_id". Returns 0 if there is none."""
+    if isinstance(value, Mapping):
+        value = value.get("id", value.get("signal_id", value))
+    return integer(value)
+
+
+def _text(value: Json) -> str:
+    """Parses a string, for which null means empty."""
+    return str(value or "")
+
+
+def _object(parent: Mapping[str, Json], key: str) -> Json:
+    """Returns a nested object, which is empty if it is missing or null."""
+    return parent.get(key) or {}
 
 
 def jobs_in_json(out: str, now: float) -> list[JobView] | None:
     """Parses `squeue --json` or `scontrol show job --json`. Returns None for other text."""
     parsed = document(out)
-    return None if parsed is None else [_json_job(row, now) for row in parsed["jobs"] if isinstance(row, Mapping)]
+    if parsed is None:
+        return None
+    return [_json_job(row, now) for row in parsed["jobs"] if isinstance(row, Mapping)]
 
 
 def _json_job(row: Mapping[str, Json], now: float) -> JobView:
@@ -97,14 +119,14 @@ def _json_job(row: Mapping[str, Json], now: float) -> JobView:
         state=field,
         reason=str(row.get("state_reason") or "None"),
         nodes=integer(row.get("node_count")),
-        nodelist=hosts(str(row.get("nodes") or "")),
+        nodelist=hosts(_text(row.get("nodes"))),
         time_limit=limit,
         time_left=left,
         restarts=integer(row.get("restart_cnt")),
         requeue=bool(row.get("requeue")),
         exit_code=exit_code(row.get("exit_code")),
         array_id=_array_id(row),
-        name=str(row.get("name") or ""),
+        name=_text(row.get("name")),
     )
 
 
@@ -129,32 +151,32 @@ def account_in_json(out: str) -> list[AccountRow] | None:
 
 def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
     name = _array_id(_squeue_ids(job))
-    cluster = str(job.get("cluster") or "")
+    cluster = _text(job.get("cluster"))
     field = state(job.get("state"))
     yield AccountRow(
         job_id=name,
         step="",
-        name=str(job.get("name") or ""),
+        name=_text(job.get("name")),
         state=field,
         exit_code=exit_code(job.get("exit_code")),
         derived=exit_code(job.get("derived_exit_code")),
         nodes=integer(job.get("allocation_nodes")),
-        nodelist=hosts(str(job.get("nodes") or "")),
+        nodelist=hosts(_text(job.get("nodes"))),
         cluster=cluster,
         **_times(job),
     )
     for row in job.get("steps") or ():
-        step = row.get("step") or {}
-        nodes = row.get("nodes") or {}
+        step = _object(row, "step")
+        nodes = _object(row, "nodes")
         yield AccountRow(
             job_id=name,
             step=_step(step.get("id")),
-            name=str(step.get("name") or ""),
+            name=_text(step.get("name")),
             state=state(row.get("state")),
             exit_code=exit_code(row.get("exit_code")),
             derived=None,
             nodes=integer(nodes.get("count")),
-            nodelist=hosts(str(nodes.get("range") or "")),
+            nodelist=hosts(_text(nodes.get("range"))),
             memory=_memory(row),
             cluster=cluster,
             **_times(row),
@@ -176,15 +198,18 @@ def _step(value: Json) -> str:
 
 def _memory(step: Mapping[str, Json]) -> int | None:
     """Returns a job step's MaxRSS in MiB. Despite its name, "requested" holds the measured usage in bytes."""
-    maxima = ((step.get("tres") or {}).get("requested") or {}).get("max") or ()
-    parsed = next((number(item.get("count")) for item in maxima if item.get("type") == "mem"), NoTime.UNKNOWN)
-    return None if isinstance(parsed, NoTime) else math.ceil(parsed / 1024**2)
+    usage = _object(_object(step, "tres"), "requested")
+    for maximum in usage.get("max") or ():
+        if maximum.get("type") == "mem":
+            size = number(maximum.get("count"))
+            return None if isinstance(size, NoTime) else math.ceil(size / 1024**2)
+    return None
 
 
 def _squeue_ids(job: Mapping[str, Json]) -> Mapping[str, Json]:
     """Returns sacct's job IDs under squeue's key names."""
-    array = job.get("array") or {}
-    het = job.get("het") or {}
+    array = _object(job, "array")
+    het = _object(job, "het")
     return {
         "job_id": job.get("job_id"),
         "array_job_id": array.get("job_id"),
@@ -196,7 +221,7 @@ def _squeue_ids(job: Mapping[str, Json]) -> Mapping[str, Json]:
 
 
 def _times(row: Mapping[str, Json]) -> Mapping[str, Any]:
-    times = row.get("time") or {}
+    times = _object(row, "time")
     start = integer(times.get("start"))
     end = integer(times.get("end"))
     return {"start": float(start) or None, "end": float(end) or None, "elapsed": integer(times.get("elapsed"))}

@@ -65,10 +65,12 @@ class CommandReader:
         result = self.commands.execute("squeue", "--noheader", "--states=all", "--me", f"--Format={rows.NAMED_FORMAT}")
         if isinstance(result, Unreachable):
             return result
-        views = None if result.code else rows.jobs(result.out, named=True)
-        return (
-            Unreachable(result.error_line if result.code else parse_error("squeue", result)) if views is None else views
-        )
+        if result.code:
+            return Unreachable(result.error_line)
+        views = rows.jobs(result.out, named=True)
+        if views is None:
+            return Unreachable(parse_error("squeue", result))
+        return views
 
     def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable:
         result = self._query_job(

@@ -123,8 +123,19 @@ def find(text: str) -> tuple[Meaning | None, str]:
         if candidate in REASONS:
             return REASONS[candidate], ""
     code, *details = re.split(r"[\s,:()]+", raw, maxsplit=1)
-    reason = REASONS.get(code) or next((reason for pattern, reason in _FAMILIES if pattern.fullmatch(code)), None)
-    return reason, "".join(details).strip(" )") if reason else raw
+    reason = _meaning_of(code)
+    if reason is None:
+        return None, raw
+    return reason, "".join(details).strip(" )")
+
+
+def _meaning_of(code: str) -> Meaning | None:
+    if code in REASONS:
+        return REASONS[code]
+    for pattern, meaning in _FAMILIES:
+        if pattern.fullmatch(code):
+            return meaning
+    return None
 
 
 def describe_reason(text: str) -> str:

@@ -68,15 +68,15 @@ _HEADING = re.compile(r"^CLUSTER: .*\n?", re.MULTILINE)
 
 def jobs(out: str, named: bool = False) -> list[JobView] | None:
     """Parses `squeue --Format=JOB_FORMAT`, or NAMED_FORMAT."""
-    count = len(JOB_FIELDS)
-    parsed = [_job(dict(zip((*JOB_FIELDS, "name"), row, strict=False))) for row in _rows(out, count, "|", named)]
+    rows = _rows(out, len(JOB_FIELDS), "|", free=named)
+    parsed = [_job(dict(zip((*JOB_FIELDS, "name"), row, strict=False))) for row in rows]
     return _none_if_unparsable(out, [view for view in parsed if view is not None])
 
 
 def queue(out: str) -> dict[str, QueuedJob]:
     """Parses `squeue --Format=QUEUE_FORMAT`. An array task is listed under both of its IDs."""
     found: dict[str, QueuedJob] = {}
-    for *names, word, requeues, start, reason in _rows(out, 6, "|", False):
+    for *names, word, requeues, start, reason in _rows(out, 6, "|", free=False):
         state = parse_state(word)
         expected_start = float(start) if start.isdecimal() and state.state.pending else None
         if requeues.isdecimal():
@@ -86,7 +86,8 @@ def queue(out: str) -> dict[str, QueuedJob]:
 
 def steps(out: str) -> list[StepView] | None:
     """Parses `squeue --steps --format=STEP_FORMAT`."""
-    return _none_if_unparsable(out, [StepView(row[0], row[2], row[1]) for row in _rows(out, 2, "|", True)])
+    parsed = [StepView(step_id, name, nodelist) for step_id, nodelist, name in _rows(out, 2, "|", free=True)]
+    return _none_if_unparsable(out, parsed)
 
 
 def gpus_by_host(out: str) -> dict[str, int]:
@@ -106,7 +107,7 @@ def managed_steps(out: str) -> list[StepView]:
 
 def account(out: str) -> list[AccountRow] | None:
     """Parses `sacct --parsable --delimiter=SEPARATOR --format=ACCOUNT_FIELDS`."""
-    rows = _rows(out, len(ACCOUNT_FIELDS) - 1, SEPARATOR, True)
+    rows = _rows(out, len(ACCOUNT_FIELDS) - 1, SEPARATOR, free=True)
     parsed = [_account(dict(zip(ACCOUNT_FIELDS, row, strict=True))) for row in rows]
     return _none_if_unparsable(out, [row for row in parsed if row is not None])
 
@@ -138,12 +139,9 @@ def _scontrol_job(pairs: Mapping[str, str], name: str) -> JobView | None:
         job = pairs["JobId"].split()[0]
     except (KeyError, ValueError, IndexError):
         return None
-    known = isinstance(limit, int) and isinstance(elapsed, int)
-    array = pairs.get("ArrayJobId")
-    task = pairs.get("ArrayTaskId", "")
-    het = pairs.get("HetJobId")
-    offset = pairs.get("HetJobOffset")
-    array_id = f"{array}_{task if task.isdigit() else f'[{task}]'}" if array else f"{het}+{offset}" if het else job
+    left = limit
+    if field.state.running and isinstance(limit, int) and isinstance(elapsed, int):
+        left = max(0, limit - elapsed)
     return JobView(
         job_id=job,
         state=field,
@@ -151,17 +149,30 @@ def _scontrol_job(pairs: Mapping[str, str], name: str) -> JobView | None:
         nodes=nodes,
         nodelist=hosts(pairs.get("NodeList", "")),
         time_limit=limit,
-        time_left=max(0, limit - elapsed) if known and field.state.running else limit,  # type: ignore[operator]
+        time_left=left,
         restarts=restarts,
         requeue=pairs.get("Requeue") == "1",
         exit_code=parse_exit_code(pairs.get("ExitCode", "")),
-        array_id=array_id,
+        array_id=_scontrol_array_id(pairs, job),
         name=name,
     )
 
 
+def _scontrol_array_id(pairs: Mapping[str, str], job: str) -> str:
+    """Returns the ID that squeue would show, such as `7_1`, `7_[1-3]` or `8+0`."""
+    if array := pairs.get("ArrayJobId"):
+        task = pairs.get("ArrayTaskId", "")
+        return f"{array}_{task}" if task.isdigit() else f"{array}_[{task}]"
+    if het := pairs.get("HetJobId"):
+        return f"{het}+{pairs.get('HetJobOffset')}"
+    return job
+
+
 def _none_if_unparsable(out: str, parsed: list[Row]) -> list[Row] | None:
-    return parsed if parsed or not _HEADING.sub("", out).strip() else None
+    if parsed:
+        return parsed
+    has_other_text = bool(_HEADING.sub("", out).strip())
+    return None if has_other_text else []
 
 
 def _rows(out: str, count: int, delimiter: str, free: bool) -> Iterator[Sequence[str]]:
@@ -171,8 +182,10 @@ def _rows(out: str, count: int, delimiter: str, free: bool) -> Iterator[Sequence
     start = rf"(?P<fields>[0-9]{field}(?:{field}){{{count - 1}}})"
     end = rf"(?P<free>[^{SEPARATOR}]*){SEPARATOR}" if free else r"(?P<free>)$"
     for match in re.finditer(rf"^{start}{end}", out, re.MULTILINE):
-        fields = match["fields"].split(delimiter)[:-1]
-        yield [*(text.strip() for text in fields), match["free"]] if free else [text.strip() for text in fields]
+        row = [text.strip() for text in match["fields"].split(delimiter)[:-1]]
+        if free:
+            row.append(match["free"])
+        yield row
 
 
 def _job(row: Mapping[str, str]) -> JobView | None:

@@ -24,6 +24,7 @@ SHORT = sbatch_syntax.SHORT | {
     "Z": "no-allocate", "l": "label", "r": "relative", "u": "unbuffered",
 }  # fmt: skip
 ALIASES = {"cpu_bind": "cpu-bind", "mem_bind": "mem-bind", "tasks-per-node": "ntasks-per-node"}
+_OPTIONS_VARIABLE = re.compile(r"\$.*(ARG|OPT|FLAG)", re.IGNORECASE)
 
 
 def split(args: Sequence[str], unexpanded: bool = False) -> tuple[dict[str, str], tuple[str, ...]]:
@@ -33,24 +34,51 @@ def split(args: Sequence[str], unexpanded: bool = False) -> tuple[dict[str, str]
     """
     options: dict[str, str] = {}
     rest = list(args)
-    while rest and (rest[0].startswith("-") or (unexpanded and re.match(r"(?i)\$.*(ARG|OPT|FLAG)", rest[0]))):
+    while rest:
+        if unexpanded and _OPTIONS_VARIABLE.match(rest[0]):
+            del rest[0]
+            continue
+        if not rest[0].startswith("-"):
+            break
         arg = rest.pop(0)
         if arg == "--":
             break
         if arg.startswith("--"):
-            name, equals, value = arg[2:].partition("=")
-            matches = [known for known in NAMES if known.startswith(name)]
-            name = matches[0] if len(matches) == 1 else name
-            name = ALIASES.get(name, name)
-            options[name] = rest.pop(0) if name in REQUIRED_VALUE and rest and not equals else value
-            continue
-        for index, letter in enumerate(arg[1:] if arg.startswith("-") else "", 2):
-            name = SHORT.get(letter, letter)
-            options[name] = ""
-            if name not in NO_VALUE:
-                options[name] = arg[index:] or (rest.pop(0) if name in REQUIRED_VALUE and rest else "")
-                break
+            options |= _long_option(arg.removeprefix("--"), rest)
+        else:
+            options |= _short_options(arg.removeprefix("-"), rest)
     return options, tuple(rest)
+
+
+def _long_option(text: str, rest: list[str]) -> dict[str, str]:
+    """Parses `name=value` or `name`, which may be abbreviated. Removes a separate value from `rest`."""
+    name, equals, value = text.partition("=")
+    matches = [known for known in NAMES if known.startswith(name)]
+    if len(matches) == 1:
+        name = matches[0]
+    name = ALIASES.get(name, name)
+    if not equals:
+        value = _take_value(name, rest)
+    return {name: value}
+
+
+def _short_options(letters: str, rest: list[str]) -> dict[str, str]:
+    """Parses a group such as `lN2`, which ends at an option with a value. Removes a separate value from `rest`."""
+    options = {}
+    for index, letter in enumerate(letters):
+        name = SHORT.get(letter, letter)
+        if name in NO_VALUE:
+            options[name] = ""
+            continue
+        attached = letters[index + 1 :]
+        options[name] = attached or _take_value(name, rest)
+        break
+    return options
+
+
+def _take_value(name: str, rest: list[str]) -> str:
+    """Removes and returns the next argument if the option requires a value. Otherwise its value is empty."""
+    return rest.pop(0) if name in REQUIRED_VALUE and rest else ""
 
 
 def format_option(name: str, value: str) -> str:

@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 import click
 
 from slurm_ft.errors import LaunchError, SlurmFTError, TryAgain, UsageError
-from slurm_ft.slurm.client import SlurmClient, SubmittedJob, read_submission, submission_candidates
+from slurm_ft.slurm.client import SlurmClient, SubmittedJob
+from slurm_ft.slurm.sbatch_output import read_submission, submission_candidates
 
 ERROR_PREFIXES = re.compile(r"sbatch: (?:error|fatal):|allocation failure:|Batch job submission failed:")
 

@@ -19,9 +19,9 @@ from slurm_ft.slurm.client import (
     Unknown,
     Unreachable,
     cluster_of,
-    read_submission,
 )
 from slurm_ft.slurm.commands import command_environment
+from slurm_ft.slurm.sbatch_output import read_submission
 from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
 

@@ -11,7 +11,7 @@ import array
 import itertools
 import multiprocessing
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any
@@ -57,21 +57,30 @@ def neighbor_rounds(count: int) -> Iterator[list[tuple[int, int]]]:
 
 def find_faulty_gpus(results: Sequence[AllReduceResult], names: Sequence[str]) -> list[str]:
     """Returns a message for each faulty GPU. `results` covers the full group and every pair of neighbors."""
-    pairs = [result for result in results if len(result.gpus) <= 2]
-    pairs_by_gpu = {gpu: [pair for pair in pairs if gpu in pair.gpus] for gpu in range(len(names))}
-    wrong = [
-        gpu for gpu, gpu_pairs in pairs_by_gpu.items() if gpu_pairs and not any(pair.correct for pair in gpu_pairs)
-    ]
-    suspects = [" or GPU ".join(names)] if wrong and len(names) == 2 else [names[gpu] for gpu in wrong]
-    faults = [f"GPU {name} produces wrong all-reduce results" for name in suspects]
+    pairs_by_gpu: dict[int, list[AllReduceResult]] = {}
+    for gpu in range(len(names)):
+        pairs = [result for result in results if len(result.gpus) <= 2 and gpu in result.gpus]
+        if pairs:
+            pairs_by_gpu[gpu] = pairs
+
+    wrong = [names[gpu] for gpu, pairs in pairs_by_gpu.items() if not any(pair.correct for pair in pairs)]
+    if wrong and len(names) == 2:
+        wrong = [" or GPU ".join(names)]
+    faults = [f"GPU {name} produces wrong all-reduce results" for name in wrong]
     if not wrong and not all(result.correct for result in results):
         faults.append(f"the all-reduce across all {len(names)} GPUs produces wrong results")
-    best = {gpu: min(pair.seconds for pair in gpu_pairs) for gpu, gpu_pairs in pairs_by_gpu.items() if gpu_pairs}
-    for gpu, seconds in best.items() if len(names) > 2 else ():
+    if len(names) > 2:
+        faults += [f"GPU {names[gpu]} {SLOW_MESSAGE}" for gpu in _slow_gpus(pairs_by_gpu)]
+    return faults
+
+
+def _slow_gpus(pairs_by_gpu: Mapping[int, Sequence[AllReduceResult]]) -> Iterator[int]:
+    """Yields the GPUs whose faster pair is much slower than those of the other GPUs."""
+    best = {gpu: min(pair.seconds for pair in pairs) for gpu, pairs in pairs_by_gpu.items()}
+    for gpu, seconds in best.items():
         others = median(other for index, other in best.items() if index != gpu)
         if seconds > SLOW_FACTOR * others and seconds - others > MIN_DIFFERENCE:
-            faults.append(f"GPU {names[gpu]} {SLOW_MESSAGE}")
-    return faults
+            yield gpu
 
 
 def collective_faults(expected: int | None = None) -> list[str]:
@@ -82,7 +91,9 @@ def collective_faults(expected: int | None = None) -> list[str]:
     """
     faults = _run_once(expected)
     slow = {fault for fault in faults if fault.endswith(SLOW_MESSAGE)}
-    unconfirmed = slow.difference(_run_once(expected)) if slow else slow
+    if not slow:
+        return faults
+    unconfirmed = slow.difference(_run_once(expected))
     return [fault for fault in faults if fault not in unconfirmed]
 
 
@@ -153,7 +164,9 @@ def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size:
     ):
         comm.wait(TIMEOUT)
         results = [measure_all_reduce(comm, memory, rank, range(count))]
-        for pairs in neighbor_rounds(count) if Feature.SPLIT in library.features else ():
+        if Feature.SPLIT not in library.features:
+            return results
+        for pairs in neighbor_rounds(count):
             colors = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
             if pairs and (pair_comm := comm.split(colors.get(rank, -1), key=rank)):
                 with pair_comm:
@@ -164,7 +177,7 @@ def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size:
 
 
 def measure_all_reduce(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:
-    """`gpus` are the ranks that take part, which determine the expected sum."""
+    """Times and verifies an all-reduce. `gpus` are the ranks that take part, which determine the expected sum."""
     gpus = frozenset(gpus)
     half = memory.bytes // 2
     memory.write(_test_pattern(rank + 1, half))

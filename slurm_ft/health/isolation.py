@@ -53,14 +53,14 @@ async def find_faults(hosts: Sequence[str], measure: MeasureRound) -> list[tuple
     partners = itertools.cycle([host for host in hosts if host in cleared])
     # The first node of a pair starts the test, which one without a link may be unable to do.
     suspects = [(_new_partner(host, partners, len(cleared), bad), host) for host in hosts if host not in cleared]
-    repeated: dict[Pair, str] = {}
+    repeated: dict[Pair, str | None] = {}
     for pairs in _disjoint_rounds(suspects + links):
         repeated.update(zip(pairs, [_problem(each, usual) for each in await measure(pairs)], strict=True))
 
     faults = []
     for peer, host in suspects:
         if problem := repeated[peer, host]:
-            peers = sorted({name for pair in bad if host in pair for name in pair} - {host} | {peer})
+            peers = sorted(_partners_of(host, bad) | {peer})
             faults.append((host, f"communication {problem} (tested with {', '.join(peers)})"))
     for host, peer in links:
         if problem := repeated[host, peer]:
@@ -94,6 +94,10 @@ def _ring_rounds(hosts: Sequence[str]) -> list[list[Pair]]:
     return [[(hosts[first], hosts[second]) for first, second in pairs] for pairs in rounds if pairs]
 
 
+def _partners_of(host: str, pairs: Iterable[Pair]) -> set[str]:
+    return {name for pair in pairs if host in pair for name in pair} - {host}
+
+
 def _new_partner(host: str, partners: Iterator[str], count: int, tested: Sequence[Pair]) -> str:
     """Returns the next of `count` partners with which `host` has not been tested, or else any."""
     for partner in itertools.islice(partners, count):
@@ -103,14 +107,15 @@ def _new_partner(host: str, partners: Iterator[str], count: int, tested: Sequenc
 
 
 def _disjoint_rounds(pairs: Iterable[Pair]) -> list[list[Pair]]:
-    """Two tests that shared a node would slow each other down."""
+    """Groups pairs into rounds in which no node is in two tests, which would slow each other down."""
     rounds: list[list[Pair]] = []
     for pair in pairs:
-        free = next((pairs for pairs in rounds if not any(set(pair) & set(other) for other in pairs)), None)
-        if free is None:
-            rounds.append([pair])
+        for others in rounds:
+            if all(set(pair).isdisjoint(other) for other in others):
+                others.append(pair)
+                break
         else:
-            free.append(pair)
+            rounds.append([pair])
     return rounds
 
 
@@ -120,8 +125,8 @@ def _usual_seconds(measurements: Iterable[Measurement]) -> list[float]:
     return [sorted(times)[len(times) // 4] for times in by_gpu]
 
 
-def _problem(measurement: Measurement, usual: Sequence[float]) -> str:
-    """Returns what is wrong with a pair, as a predicate of "communication"; or ''."""
+def _problem(measurement: Measurement, usual: Sequence[float]) -> str | None:
+    """Returns what is wrong with a pair, as a phrase to follow "communication", or None if it is good."""
     if measurement.error:
         return f"failed: {measurement.error}"
     factors = {
@@ -130,6 +135,6 @@ def _problem(measurement: Measurement, usual: Sequence[float]) -> str:
         if seconds > SLOW_FACTOR * expected and seconds - expected > MIN_DIFFERENCE
     }
     if not factors:
-        return ""
+        return None
     where = f" on GPU {', '.join(map(str, factors))}" if len(factors) < len(usual) else ""
     return f"is slow{where}: it takes {max(factors.values()):.0f} times as long as between other nodes"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from slurm_ft.node import gpus
 from slurm_ft.node.interfaces import GLOO, SOCKET, ipv4_address, match_names
-from slurm_ft.node.nccl_plugins import DEFAULT_PLUGINS, network_plugins, requested_plugins
+from slurm_ft.node.nccl_plugins import DEFAULT_PLUGINS, Plugin, network_plugins, requested_plugins
 
 HCA = "NCCL_IB_HCA"
 PLUGIN_SYMBOLS = tuple(f"ncclNetPlugin_v{number}" for number in range(12, 3, -1))
@@ -37,31 +37,39 @@ def interfaces(root: Path = Path("/")) -> dict[str, bool]:
 
 
 def interface_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]:
+    """Reports the interfaces that NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME names, and that are missing or down."""
     is_up = interfaces(root)
-    faults = []
-    for variable in (SOCKET, GLOO):
-        text = environ.get(variable, "")
-        if variable == GLOO and text.startswith(("^", "=")):
-            faults.append(f"{GLOO} is `{text}`, but gloo accepts only exact interface names")
-            continue
-        for item, names in match_names(text and f"={text}" if variable == GLOO else text, list(is_up)).items():
-            down = [name for name in names if not is_up[name]]
-            if not names:
-                faults.append(f"network interface `{item}` in {variable} does not exist")
-            elif item.startswith("^"):
-                faults += [] if len(down) < len(names) else [f"no interface that {variable} allows is up"]
-            else:
-                faults += [f"the network interface {name} is down" for name in down]
+    faults = _pattern_faults(SOCKET, environ.get(SOCKET, ""), is_up)
+    gloo = environ.get(GLOO, "")
+    if gloo.startswith(("^", "=")):
+        faults.append(f"{GLOO} is `{gloo}`, but gloo accepts only exact interface names")
+    elif gloo:
+        faults += _pattern_faults(GLOO, f"={gloo}", is_up)
     return list(dict.fromkeys(faults))
+
+
+def _pattern_faults(variable: str, pattern: str, is_up: Mapping[str, bool]) -> list[str]:
+    """Checks the value of `variable`, given as a `pattern` in NCCL's syntax."""
+    faults = []
+    for item, names in match_names(pattern, list(is_up)).items():
+        down = [name for name in names if not is_up[name]]
+        if not names:
+            faults.append(f"network interface `{item}` in {variable} does not exist")
+        elif not item.startswith("^"):
+            faults += [f"the network interface {name} is down" for name in down]
+        elif down == names:
+            faults.append(f"no interface that {variable} allows is up")
+    return faults
 
 
 def ports(root: Path = Path("/")) -> dict[str, bool]:
     """Maps each InfiniBand port, as DEVICE:PORT, to whether it is active."""
-    return {
-        f"{port.parent.parent.name}:{port.name}": gpus.read_kernel_file(port / "state").partition(":")[2].strip()
-        == "ACTIVE"
-        for port in sorted((root / "sys/class/infiniband").glob("*/ports/*"))
-    }
+    is_active = {}
+    for port in sorted((root / "sys/class/infiniband").glob("*/ports/*")):
+        device = port.parent.parent.name
+        _, _, state = gpus.read_kernel_file(port / "state").partition(":")  # such as `4: ACTIVE`
+        is_active[f"{device}:{port.name}"] = state.strip() == "ACTIVE"
+    return is_active
 
 
 def port_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]:
@@ -77,7 +85,8 @@ def port_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]
         if any(is_up[name] for name in names):
             continue
         if item.startswith("^"):
-            faults += [f"no port of an InfiniBand device that {HCA} allows is active"] if is_up else []
+            if is_up:  # a node without InfiniBand has nothing to exclude
+                faults.append(f"no port of an InfiniBand device that {HCA} allows is active")
         elif not names:
             faults.append(f"InfiniBand device `{item}` in {HCA} does not exist")
         else:
@@ -93,26 +102,41 @@ def plugin_faults(environ: Mapping[str, str], load: Callable[[str], object] = ct
     requested = requested_plugins(environ)
     if requested == ["none"]:
         return []
-    candidates = network_plugins(environ)
-    # If the user requested plugins, one of them must load. Otherwise NCCL and RCCL use the first that exists.
-    candidates = candidates[: -len(DEFAULT_PLUGINS)] if requested else [plugin for plugin in candidates if plugin.path]
+    candidates = _candidate_plugins(environ)
     if not candidates and any(name.startswith("FI_CXI_") for name in environ):
         return ["no RCCL or NCCL network plugin was found: data would go over TCP (is the site's module loaded?)"]
-    reasons = [_plugin_fault(plugin.path or plugin.name, load) for plugin in candidates]
-    if not reasons or "" in reasons:
+    faults = [_plugin_fault(plugin.path or plugin.name, load) for plugin in candidates]
+    if not faults or not all(faults):
         return []
-    return [f"the network plugin {','.join(requested) or candidates[0].name} does not load: {'; '.join(reasons)}"]
+    name = ",".join(requested) or candidates[0].name
+    reasons = "; ".join(filter(None, faults))
+    return [f"the network plugin {name} does not load: {reasons}"]
 
 
-def _plugin_fault(name: str, load: Callable[[str], object]) -> str:
+def _candidate_plugins(environ: Mapping[str, str]) -> list[Plugin]:
+    """Returns the plugins of which one must load: those that the user has requested, or else the installed defaults."""
+    plugins = network_plugins(environ)
+    if requested_plugins(environ):
+        return plugins[: -len(DEFAULT_PLUGINS)]
+    return [plugin for plugin in plugins if plugin.path]  # NCCL and RCCL use the first that exists
+
+
+def _plugin_fault(name: str, load: Callable[[str], object]) -> str | None:
+    """Returns why a library does not load as a network plugin, or None if it does."""
     try:
         library = load(name)
     except OSError as error:
         return str(error)
-    return "" if any(hasattr(library, symbol) for symbol in PLUGIN_SYMBOLS) else f"{name} is not a network plugin"
+    if not any(hasattr(library, symbol) for symbol in PLUGIN_SYMBOLS):
+        return f"{name} is not a network plugin"
+    return None
 
 
-def fabric_address(environ: Mapping[str, str], root: Path = Path("/")) -> str:
-    """Returns the IPv4 address of the first interface in NCCL_SOCKET_IFNAME that is up, or ''."""
-    names = [name for names in match_names(environ.get(SOCKET, ""), list(interfaces(root))).values() for name in names]
-    return next((text for name in names if interfaces(root)[name] and (text := ipv4_address(name))), "")
+def fabric_address(environ: Mapping[str, str], root: Path = Path("/")) -> str | None:
+    """Returns the IPv4 address of the first interface in NCCL_SOCKET_IFNAME that is up and has one, or None."""
+    is_up = interfaces(root)
+    for names in match_names(environ.get(SOCKET, ""), list(is_up)).values():
+        for name in names:
+            if is_up[name] and (address := ipv4_address(name)):
+                return address
+    return None

@@ -81,19 +81,14 @@ class PairTester:
         results: list[dict[str, Any]] = []
         finished = [0] * self._tasks  # by GPU, the number of its two tasks that have reported
         has_started = False
-        srun_error = ""
+        srun_error: str | None = None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
         while len(results) < 2 * self._tasks:
             try:
                 line = await wait_for(client.stdout.readline(), deadline - loop.time())
             except TimeoutError:
-                hung = [gpu for gpu, count in enumerate(finished) if count < 2]
-                where = f" on GPU {', '.join(map(str, hung))}" if len(hung) < self._tasks else ""
-                return Measurement(
-                    f"the test did not {'end' if has_started else 'start'}{where} within {self._timeout:g} s",
-                    has_run=has_started,
-                )
+                return self._timed_out(finished, has_started)
             if not line:
                 return Measurement(srun_error or "the test ended without a result", has_run=False)
             message = parse_message(line)
@@ -107,12 +102,20 @@ class PairTester:
                 finished[message["gpu"]] += 1
             elif "invitation" in message:
                 client.stdin.write(line)
-                deadline = deadline if has_started else loop.time() + self._timeout
-                has_started = True
-            elif line.startswith(b"srun: error: "):
-                srun_error = srun_error or line.decode(errors="replace").strip()
+                if not has_started:
+                    has_started = True
+                    deadline = loop.time() + self._timeout
+            elif line.startswith(b"srun: error: ") and srun_error is None:
+                srun_error = line.decode(errors="replace").strip()
         by_gpu = [[result["seconds"] for result in results if result["gpu"] == gpu] for gpu in range(self._tasks)]
         return Measurement(seconds=tuple(map(max, by_gpu)))
+
+    def _timed_out(self, finished: Sequence[int], has_started: bool) -> Measurement:
+        """Describes a timeout, and names the GPUs that hang unless all do."""
+        hung = [gpu for gpu, count in enumerate(finished) if count < 2]
+        where = f" on GPU {', '.join(map(str, hung))}" if len(hung) < self._tasks else ""
+        verb = "end" if has_started else "start"
+        return Measurement(f"the test did not {verb}{where} within {self._timeout:g} s", has_run=has_started)
 
 
 def pair_argv(allocation: JobAllocation, name: str, pair: Pair, argv: Sequence[str], minutes: int) -> list[str]:
@@ -136,11 +139,22 @@ def parse_message(line: bytes) -> dict[str, Any]:
 
 
 async def end_step(client: asyncio.subprocess.Process, has_finished: bool) -> None:
-    """On SIGTERM, srun kills its tasks. It then waits for them, which takes long if their node is cut off."""
-    endings = [client.terminate, client.kill]
-    for end in [lambda: None, *endings] if has_finished else endings:
+    """Ends a pair's srun: waits for it if its tasks have finished, then sends SIGTERM, and then SIGKILL.
+
+    On SIGTERM, srun kills its tasks. It then waits for them, which takes long if their node is cut off.
+    """
+    if has_finished and await _exits_in_time(client):
+        return
+    for send_signal in (client.terminate, client.kill):
         with contextlib.suppress(ProcessLookupError):
-            end()
-        with contextlib.suppress(TimeoutError):
-            await wait_for(client.communicate(), EXIT_TIMEOUT)
+            send_signal()
+        if await _exits_in_time(client):
             return
+
+
+async def _exits_in_time(client: asyncio.subprocess.Process) -> bool:
+    try:
+        await wait_for(client.communicate(), EXIT_TIMEOUT)
+    except TimeoutError:
+        return False
+    return True

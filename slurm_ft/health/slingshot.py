@@ -26,34 +26,34 @@ def on_slingshot(environ: Mapping[str, str], root: Path = Path("/")) -> bool:
     return (root / "sys/class/cxi").exists() or any(name.startswith(("SLINGSHOT_", "FI_CXI_")) for name in environ)
 
 
-def compare_vnis(vnis: Mapping[str, str]) -> str:
-    """Returns an error message if job steps with these SLINGSHOT_VNIS values share no VNI, otherwise ''."""
+def compare_vnis(vnis: Mapping[str, str]) -> str | None:
+    """Returns an error message if job steps with these SLINGSHOT_VNIS values share no VNI, otherwise None."""
     vni_sets = [set(text.split(",")) - {""} for text in vnis.values()]
     if set.intersection(*vni_sets):
-        return ""
+        return None
     details = ", ".join(f"{host}: {text or 'none'}" for host, text in vnis.items())
     return f"two job steps share no VNI on Slingshot ({details}), so replicas cannot reach each other: {HINT}"
 
 
-def vni_fault(allocation: JobAllocation, hosts: Sequence[str], nodes_per_replica: int = 1) -> str:
-    """Starts two job steps like those of replicas, and compares their VNIs. Returns an error message, or ''."""
+def vni_fault(allocation: JobAllocation, hosts: Sequence[str], nodes_per_replica: int = 1) -> str | None:
+    """Starts two job steps like those of replicas, and compares their VNIs. Returns an error message, or None."""
     groups = [hosts[:1], hosts[1:2]] if nodes_per_replica == 1 else [hosts[:2], hosts[2:4]]
     try:
         vnis = _vnis_of_steps(allocation, groups)
         uses_plugin = any(vnis.values()) or any(_vnis_of_steps(allocation, [hosts[:2]]).values())
     except TimeoutError as error:
         return str(error)
-    return compare_vnis(vnis) if uses_plugin else ""
+    return compare_vnis(vnis) if uses_plugin else None
 
 
-def vni_warning(spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Returns a warning if the replicas will not reach each other over Slingshot, or ''.
+def vni_warning(spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> str | None:
+    """Returns a warning if the replicas will not reach each other over Slingshot, or None.
 
     Call it before they start: when a job step with a VNI ends, Slurm resets the card's `disable_rdzv_get`.
     """
     has_two_replicas = spec.replicas > 1 and len(hosts) >= 2 * spec.replica.hosts
     if not has_two_replicas or not on_slingshot(environ):
-        return ""
+        return None
     return vni_fault(site_allocation(environ), hosts, spec.replica.hosts)
 
 

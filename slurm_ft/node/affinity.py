@@ -76,11 +76,11 @@ def split_cpus(cpus: Sequence[int], parts: int, core_of: Callable[[int], int] = 
     return result
 
 
-def few_cpus_warning(ranks: int, environ: Mapping[str, str]) -> str:
+def few_cpus_warning(ranks: int, environ: Mapping[str, str]) -> str | None:
     """Returns a warning if a GPU job has fewer CPUs than ranks on a node. Slurm's default is one core per node."""
     cpus = environ.get("SLURM_CPUS_ON_NODE", "")
     if "SLURM_GPUS_ON_NODE" not in environ or not cpus.isdigit() or int(cpus) >= ranks:
-        return ""
+        return None
     return (
         f"the {ranks} ranks of each node share {cpus} of its CPUs, which will slow the GPUs down; add `#SBATCH "
         f"--exclusive`, or submit with `--cpus-per-node {CPUS_PER_RANK * ranks}`"

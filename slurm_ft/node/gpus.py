@@ -77,9 +77,7 @@ def _amd_nodes(root: Path) -> list[tuple[str, Gpu]]:
     result = []
     for node in sorted((path for path in nodes if path.name.isdigit()), key=lambda path: int(path.name)):
         gpu_id = read_kernel_file(node / "gpu_id")
-        properties = dict(
-            line.split()[:2] for line in read_kernel_file(node / "properties").splitlines() if len(line.split()) >= 2
-        )
+        properties = _read_properties(node / "properties")
         if gpu_id in ("", "0") or not properties.get("location_id", "").isdigit():
             continue
         location = int(properties["location_id"])
@@ -89,6 +87,12 @@ def _amd_nodes(root: Path) -> list[tuple[str, Gpu]]:
         sizes = _read_int(device / "mem_info_vram_total"), _read_int(device / "mem_info_vram_used")
         result.append((gpu_id, Gpu(bus, read_kernel_file(node / "name") or "AMD GPU", *sizes, platform="rocm")))
     return result
+
+
+def _read_properties(path: Path) -> dict[str, str]:
+    """Reads a KFD file that has a name and a value on each line."""
+    lines = (line.split() for line in read_kernel_file(path).splitlines())
+    return {words[0]: words[1] for words in lines if len(words) >= 2}
 
 
 def read_kernel_file(path: Path) -> str:
@@ -107,16 +111,17 @@ def _read_int(path: Path) -> int:
 def nvidia_gpus(text: str) -> list[Gpu]:
     """Parses nvidia-smi's output for the SMI_DEVICES query."""
     rows = (row for row in _rows(text, 4) if row[2].isdigit())
-    return [
-        Gpu(bus_id(bus), name, int(total) * MIB, int(used or 0) * MIB if used.isdigit() else 0, "cuda")
-        for bus, name, total, used in rows
-    ]
+    return [Gpu(bus_id(bus), name, int(total) * MIB, _smi_bytes(used), "cuda") for bus, name, total, used in rows]
 
 
 def nvidia_holders(text: str) -> list[Holder]:
     """Parses nvidia-smi's output for the SMI_PROCESSES query. Unreported sizes (MIG, WSL) become 0."""
     rows = (row for row in _rows(text, 3) if row[0].isdigit())
-    return [Holder(int(pid), bus_id(bus), int(used) * MIB if used.isdigit() else 0) for pid, bus, used in rows]
+    return [Holder(int(pid), bus_id(bus), _smi_bytes(used)) for pid, bus, used in rows]
+
+
+def _smi_bytes(mebibytes: str) -> int:
+    return int(mebibytes) * MIB if mebibytes.isdigit() else 0
 
 
 def _rows(text: str, columns: int) -> Iterable[list[str]]:

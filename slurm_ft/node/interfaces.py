@@ -48,12 +48,20 @@ def usable_interfaces() -> list[Interface]:
     for name in sorted(name for _, name in socket.if_nameindex()):
         address = ipv4_address(name)
         flags = _query(name, SIOCGIFFLAGS)
-        running = flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING
-        if running and address and not address.startswith(("127.", "169.254.")):
-            speed = max(read_number(Path("/sys/class/net", name, "speed")) or 0.0, 0.0)
+        is_running = flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING
+        is_routable = address and not address.startswith(("127.", "169.254."))
+        if is_running and is_routable:
             prefix = int.from_bytes(_query(name, SIOCGIFNETMASK)[4:8], "big").bit_count()
-            usable.append(Interface(name, address, speed or FABRIC_SPEED * name.startswith(FABRICS), prefix))
+            usable.append(Interface(name, address, _speed(name), prefix))
     return usable
+
+
+def _speed(name: str) -> float:
+    """Returns an interface's speed in Mbit/s, or 0 if it is unknown."""
+    reported = read_number(Path("/sys/class/net", name, "speed"))
+    if reported is not None and reported > 0:
+        return reported
+    return FABRIC_SPEED if name.startswith(FABRICS) else 0.0
 
 
 def allowed_interfaces(pattern: str, interfaces: Sequence[Interface], route: str = "") -> list[Interface]:
@@ -97,7 +105,9 @@ def match_names(pattern: str, names: Sequence[str]) -> dict[str, list[str]]:
     def matches(item: str, name: str) -> bool:
         prefix, _, number = item.partition(":")
         device, _, port = name.partition(":")
-        return (device == prefix if exact else device.startswith(prefix)) and (not number or port in ("", number))
+        if number and port and port != number:
+            return False
+        return device == prefix if exact else device.startswith(prefix)
 
     if exclude:
         return {f"^{pattern}": [name for name in names if not any(matches(item, name) for item in items)]}

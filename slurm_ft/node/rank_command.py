@@ -80,7 +80,8 @@ def program_index(command: Sequence[str]) -> int | None:
             if letter in _PROGRAM_FLAGS:
                 return index
             if letter in _FLAGS_WITH_VALUE:
-                index += position == len(arg) - 1
+                if position == len(arg) - 1:  # the value is the next argument
+                    index += 1
                 break
         index += 1
     return None
@@ -88,11 +89,19 @@ def program_index(command: Sequence[str]) -> int | None:
 
 def split_program_flag(command: Sequence[str]) -> tuple[str, ...]:
     """Makes Python's `-m` or `-c` a separate argument: `python -umpkg` becomes `python -u -m pkg`."""
-    index = program_index(command) if command and is_python(command[0]) else None
-    if index is None or not (match := re.fullmatch(r"-([^cm]*)([cm])(.*)", command[index], re.DOTALL)):
+    if not command or not is_python(command[0]):
+        return tuple(command)
+    index = program_index(command)
+    if index is None:
+        return tuple(command)
+    match = re.fullmatch(r"-([^cm]*)([cm])(.*)", command[index], re.DOTALL)
+    if match is None:
         return tuple(command)
     flags, letter, value = match.groups()
-    separated = filter(None, (flags and f"-{flags}", f"-{letter}", value))
+    separated = [f"-{flags}"] if flags else []
+    separated.append(f"-{letter}")
+    if value:
+        separated.append(value)
     return (*command[:index], *separated, *command[index + 1 :])
 
 
@@ -100,23 +109,31 @@ def detect_launcher(command: Sequence[str]) -> str:
     """Returns the name of the launcher that the command runs, or '' if it runs another program."""
     name = Path(command[0]).name if command else ""
     if is_python(name):
-        command = list(split_program_flag(command))
-        program = command[program_index(command) or len(command) :]
-        if program[:1] != ["-m"]:
-            return detect_launcher(program)  # as in `python /env/bin/torchrun`
-        module = "".join(program[1:2])
-        if module == "accelerate.commands.accelerate_cli":
-            return detect_launcher(["accelerate", *program[2:]])
-        return LAUNCHER_MODULES.get(module, "")
+        return _launcher_in_python(command)
     if name == "accelerate" and list(command[1:2]) != ["launch"]:
         return ""
     name = {"accelerate-launch": "accelerate", "ds": "deepspeed"}.get(name, name)
     return name if name in PER_NODE_LAUNCHERS | MULTI_NODE_LAUNCHERS else ""
 
 
+def _launcher_in_python(command: Sequence[str]) -> str:
+    """Like `detect_launcher`, for the script or module of a Python command line."""
+    command = split_program_flag(command)
+    index = program_index(command)
+    program = () if index is None else command[index:]
+    if program[:1] != ("-m",):
+        return detect_launcher(program)  # as in `python /env/bin/torchrun`
+    module = program[1] if len(program) > 1 else ""
+    if module == "accelerate.commands.accelerate_cli":
+        return detect_launcher(["accelerate", *program[2:]])
+    return LAUNCHER_MODULES.get(module, "")
+
+
 def needs_launcher_hook(command: Sequence[str]) -> bool:
     """Returns whether the command is a launcher, or a program such as a shell that may start one."""
-    return command[0] != "titan" and (not is_python(command[0]) or detect_launcher(command) in SUPPORTED_LAUNCHERS)
+    if command[0] == "titan":
+        return False
+    return not is_python(command[0]) or detect_launcher(command) in SUPPORTED_LAUNCHERS
 
 
 def with_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
@@ -169,11 +186,9 @@ def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
 def _has_pinned_copy(script: str) -> bool:
     """Returns whether a restart can run a script that has been deleted (train/world/pins.py)."""
     root = os.environ.get("SLURM_FT_PINNED")
-    return (
-        any(Path(f"{copies}{os.path.abspath(script)}").exists() for copies in Path(root).glob("*/copies"))
-        if root
-        else False
-    )
+    if not root:
+        return False
+    return any(Path(f"{copies}{os.path.abspath(script)}").exists() for copies in Path(root).glob("*/copies"))
 
 
 def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
@@ -187,7 +202,8 @@ def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
         elif name == "PYTHONPATH" and equals and HOOK_DIR not in value.split(":"):
             result[index] = "PYTHONPATH=" + ":".join(filter(None, [HOOK_DIR, value]))
         else:
-            in_env = bool(equals) or arg.startswith("-") or command[index - 1] in ("-u", "--unset", "-C", "--chdir")
+            is_option_value = command[index - 1] in ("-u", "--unset", "-C", "--chdir")
+            in_env = bool(equals) or arg.startswith("-") or is_option_value  # anything else is env's program
     return tuple(result)
 
 

@@ -193,7 +193,10 @@ def settings(environ: Mapping[str, str], folder: Path) -> Settings:
 def layers(environ: Mapping[str, str], folder: Path) -> Iterator[Layer]:
     """Yields the existing layers, lowest precedence first."""
     loaded = [read(path) for path in file_paths(environ, folder) if path.is_file()]
-    name = next((layer.profile for layer in reversed(loaded) if layer.profile), _site_profile(environ))
+    name = _site_profile(environ)
+    for layer in loaded:
+        if layer.profile:
+            name = layer.profile
     if name:
         yield profile(name)
     yield from loaded
@@ -212,9 +215,11 @@ def _site_paths(environ: Mapping[str, str]) -> list[Path]:
         if not Path(site).is_file():
             raise UsageError(f"there is no site file `{site}` (from ${env.SITE})", _profiles_hint())
         return [Path(site)]
-    root = environ.get(env.ROOT)
-    installed = [Path(root) / "etc" / "slurm-ft" / "config.toml"] if root else []
-    return [next((path for path in installed if path.is_file()), Path(SITE_FILE))]
+    if root := environ.get(env.ROOT):
+        installed = Path(root) / "etc" / "slurm-ft" / "config.toml"
+        if installed.is_file():
+            return [installed]
+    return [Path(SITE_FILE)]
 
 
 def _site_profile(environ: Mapping[str, str]) -> str:
@@ -350,18 +355,26 @@ def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
         variable = next((name for name in key.variables if environ.get(name)), None)
         if variable is None:
             continue
-        value: Any = environ[variable]
-        if key.choices and value not in key.choices:
-            raise UsageError(f"invalid ${variable} `{value}`", f"use one of {', '.join(key.choices)}")
-        if key.kind == "duration":
-            value = _duration(value, f"invalid ${variable}")
-        if key.kind == "flag":
-            if value.lower() not in FLAGS:
-                raise UsageError(f"invalid ${variable} `{value}`", "use true or false")
-            value = FLAGS[value.lower()]
-        if key.kind == "count" and not (value.isascii() and value.isdigit()):
-            raise UsageError(f"invalid ${variable} `{value}`", "use a whole number")
-        yield key.name, Value(int(value) if key.kind == "count" else value, f"${variable}")
+        yield key.name, Value(_parse_variable(key, variable, environ[variable]), f"${variable}")
+
+
+def _parse_variable(key: Key, variable: str, text: str) -> Any:
+    """Converts the text of an environment variable to the setting's kind. Raises UsageError."""
+    invalid = f"invalid ${variable} `{text}`"
+    if key.choices and text not in key.choices:
+        raise UsageError(invalid, f"use one of {', '.join(key.choices)}")
+    match key.kind:
+        case "duration":
+            return _duration(text, f"invalid ${variable}")
+        case "flag":
+            if text.lower() not in FLAGS:
+                raise UsageError(invalid, "use true or false")
+            return FLAGS[text.lower()]
+        case "count":
+            if not (text.isascii() and text.isdigit()):
+                raise UsageError(invalid, "use a whole number")
+            return int(text)
+    return text
 
 
 def expand_path(text: str, environ: Mapping[str, str]) -> str:

@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import hashlib
 import io
+import itertools
 import json
 import os
 import signal
@@ -111,8 +112,11 @@ def list_items(source: Source, threads: Executor) -> list[Item]:
     items: list[Item] = []
     while directories:
         scans = list(threads.map(lambda directory: list(_scan(directory, source)), directories))
-        directories = [subdirectory for scan in scans for _, subdirectory in scan if subdirectory is not None]
-        items += [item for scan in scans for item, _ in scan]
+        directories = []
+        for item, subdirectory in itertools.chain.from_iterable(scans):
+            items.append(item)
+            if subdirectory is not None:
+                directories.append(subdirectory)
     return sorted(items)
 
 

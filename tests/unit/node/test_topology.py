@@ -61,5 +61,5 @@ def test_each_gpu_prefers_the_interface_of_its_card_even_through_a_vlan(root):
 
 
 def test_gpu_job_with_too_few_cpus_gets_a_warning():
-    assert "--cpus-per-node 56" in few_cpus_warning(8, {"SLURM_GPUS_ON_NODE": "8", "SLURM_CPUS_ON_NODE": "2"})
+    assert "--cpus-per-node 56" in str(few_cpus_warning(8, {"SLURM_GPUS_ON_NODE": "8", "SLURM_CPUS_ON_NODE": "2"}))
     assert not few_cpus_warning(8, {"SLURM_GPUS_ON_NODE": "8", "SLURM_CPUS_ON_NODE": "56"})

@@ -157,14 +157,14 @@ def test_run_warns_of_a_missing_vni(one_node, two_nodes, nodes_per_replica, is_m
     monkeypatch.setenv("PATH", str(tmp_path))
     environ = {"SLURM_JOB_ID": "1", "FI_CXI_RDZV_PROTO": "alt_read"}
     spec = RunSpec("run", ReplicaSpec(("true",), hosts=nodes_per_replica), replicas=2)
-    assert ("#SBATCH --network=job_vni,single_node_vni" in vni_warning(spec, "abcd", environ)) == is_missing
+    assert ("#SBATCH --network=job_vni,single_node_vni" in (vni_warning(spec, "abcd", environ) or "")) == is_missing
     assert not vni_warning(RunSpec("run", spec.replica), "abcd", environ)
 
 
 def test_missing_common_vni_suggests_the_network_option() -> None:
-    assert compare_vnis({"a": "3,9", "b": "4,9"}) == ""
-    assert "--network=job_vni,single_node_vni" in compare_vnis({"a": "3", "b": "4"})
-    assert "b: none" in compare_vnis({"a": "3", "b": ""})
+    assert compare_vnis({"a": "3,9", "b": "4,9"}) is None
+    assert "--network=job_vni,single_node_vni" in str(compare_vnis({"a": "3", "b": "4"}))
+    assert "b: none" in str(compare_vnis({"a": "3", "b": ""}))
     assert shared_vni({"SLINGSHOT_VNIS": "3,9"}) == {"SLINGSHOT_VNIS": "9,3"}
     assert shared_vni({"SLINGSHOT_VNIS": "3"}) == shared_vni({}) == {}
 

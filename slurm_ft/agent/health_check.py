@@ -15,11 +15,11 @@ FIRST_CHECK_FRACTION = 0.25
 """Extra time for the first health check of a job step, as a fraction of `launch_timeout`. No ranks are waiting yet."""
 
 
-async def find_problem(spec: RunSpec, host: str, recovering: bool) -> str:
-    """Returns why the node is unhealthy, or "". While a replica is `recovering`, the check is told to hurry."""
+async def find_problem(spec: RunSpec, host: str, recovering: bool) -> str | None:
+    """Returns why the node is unhealthy, or None. While a replica is `recovering`, the check is told to hurry."""
     command = spec.host.health_check
     if not command:
-        return ""
+        return None
     timeout = spec.policy.agent_timeout * TIMEOUT_FRACTION
     extra_timeout = 0.0 if recovering else spec.policy.launch_timeout * FIRST_CHECK_FRACTION
     environ = {**check_environment(os.environ), env.HOST: host, env.KEEPER_MODE: spec.replica.keeper}

@@ -37,20 +37,22 @@ def check_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return {**environ, "PATH": path}
 
 
-async def confirm_timeout(reason: str, argv: Sequence[str], environ: Mapping[str, str], seconds: float) -> str:
-    """Returns the `reason` of a failed check. If that is a timeout, a second try of `seconds` decides instead.
+async def confirm_timeout(
+    reason: str | None, argv: Sequence[str], environ: Mapping[str, str], seconds: float
+) -> str | None:
+    """Repeats a check for up to `seconds` if its `reason` is a timeout. Returns the final reason, or None on success.
 
     A busy node or a slow file system is no fault of the node.
     """
-    if not TIMED_OUT.match(reason):
+    if reason is None or not TIMED_OUT.match(reason):
         return reason
     return await check_host(argv, {**environ, env.SECOND_TRY: "1"}, seconds)
 
 
 async def check_host(
     argv: Sequence[str], environ: Mapping[str, str], seconds: float, retry: bool = False, grace: float = 0.0
-) -> str:
-    """Runs a health check and returns a one-line failure reason, or '' if the check passes within `seconds`.
+) -> str | None:
+    """Runs a health check and returns a one-line failure reason, or None if it passes within `seconds`.
 
     With `retry`, a failed check is repeated while there is time for another attempt, because the memory of a killed
     process is freed with a delay. The latest reason is returned; a timeout is reported only if no attempt finished. An
@@ -58,21 +60,22 @@ async def check_host(
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
-    reason = f"the check timed out after {seconds + grace:g} s"
+    reason: str | None = f"the check timed out after {seconds + grace:g} s"
     while True:
         started = loop.time()
-        result = await _run_check(argv, environ, deadline + grace - started)
+        with contextlib.suppress(TimeoutError):
+            reason = await _run_check(argv, environ, deadline + grace - started)
+        if reason is None or not retry:
+            return reason
         elapsed = loop.time() - started
-        if result is not None:
-            reason = result
         has_time_to_retry = loop.time() + RETRY_INTERVAL + elapsed < deadline
-        if not (reason and retry and has_time_to_retry):
+        if not has_time_to_retry:
             return reason
         await asyncio.sleep(RETRY_INTERVAL)
 
 
 async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: float) -> str | None:
-    """Runs the check once. Returns its failure reason, '' if it passed, or None if it timed out."""
+    """Runs the check once. Returns its failure reason, or None if it passed. Raises TimeoutError."""
     try:
         process = await asyncio.create_subprocess_exec(
             *argv,
@@ -86,8 +89,6 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: f
         return f"the check cannot be started: {error.strerror}"
     try:
         out, _ = await wait_for(process.communicate(), timeout)
-    except TimeoutError:
-        return None
     finally:
         # Kill the check's leftover children too, even if this task is cancelled.
         with contextlib.suppress(ProcessLookupError):
@@ -97,10 +98,10 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: f
     return failure_reason(out.decode("utf-8", errors="replace"), process.returncode or 0)
 
 
-def failure_reason(text: str, code: int) -> str:
-    """Extracts the failure reason from a check's output. Returns '' for exit code 0."""
+def failure_reason(text: str, code: int) -> str | None:
+    """Extracts the failure reason from a check's output. Returns None for exit code 0."""
     if code == 0:
-        return ""
+        return None
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     errors = [line.removeprefix(ERROR_PREFIX).strip() for line in lines if line.startswith(ERROR_PREFIX)]
     if errors:

@@ -71,7 +71,7 @@ class SpareWatch:
         state = self._state()
         if host not in state.spares:  # a replica took it during the check
             return
-        if error.startswith("srun: ") and SLURMCTLD_UNREACHABLE.search(error):
+        if error and error.startswith("srun: ") and SLURMCTLD_UNREACHABLE.search(error):
             return  # slurmctld is unreachable, which is not the node's fault
         if error and state.unhealthy.get(host) != error:
             self._record(Kind.HOST_UNFIT, host=host, what=error)

@@ -25,7 +25,7 @@ from tests.support.processes import lives
 from tests.support.waiting import wait_until
 
 
-def run_check(command: str, seconds: float = 5.0) -> str:
+def run_check(command: str, seconds: float = 5.0) -> str | None:
     environ = check_environment(os.environ)
     return asyncio.run(check_host(check_argv(command), environ, seconds, retry=True))
 
@@ -33,7 +33,7 @@ def run_check(command: str, seconds: float = 5.0) -> str:
 @pytest.mark.parametrize(
     ("text", "code", "message"),
     [
-        ("warning\n", 0, ""),
+        ("warning\n", 0, None),
         ("noise\nERROR: no GPUs\nERROR: no room\n", 1, "no GPUs (and 1 more)"),
         ("first\n\nlast words \n", 3, "last words"),
         ("", 3, "the check exited with code 3"),
@@ -45,13 +45,13 @@ def run_check(command: str, seconds: float = 5.0) -> str:
         ),
     ],
 )
-def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, message: str) -> None:
+def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, message: str | None) -> None:
     assert failure_reason(text, code) == message
 
 
 def test_check_finds_slurm_ft_without_it_on_the_path() -> None:
     environ = check_environment({"PATH": "/usr/bin:/bin"})
-    assert asyncio.run(check_host(check_argv("slurm-ft --version"), environ, 20.0)) == ""
+    assert asyncio.run(check_host(check_argv("slurm-ft --version"), environ, 20.0)) is None
     assert check_environment({})["PATH"].startswith(os.defpath)
 
 
@@ -64,7 +64,7 @@ def test_hung_check_is_killed_with_its_children(tmp_path: Path) -> None:
 def test_transient_failure_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_check("echo it stays; exit 1", 1.9) == "it stays"
     monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
-    assert run_check(f"test -e {tmp_path}/second || {{ touch {tmp_path}/second; exit 1; }}") == ""
+    assert run_check(f"test -e {tmp_path}/second || {{ touch {tmp_path}/second; exit 1; }}") is None
 
 
 def test_earlier_error_is_reported_if_the_retry_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +81,7 @@ def test_no_retry_without_enough_time(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("first_try", ["sleep 600", "echo ERROR: the check of GPUs timed out after 4 s; exit 1"])
-@pytest.mark.parametrize(("second_try", "reason"), [("sleep 0.3", ""), ("echo ERROR: ill; exit 1", "ill")])
+@pytest.mark.parametrize(("second_try", "reason"), [("sleep 0.3", None), ("echo ERROR: ill; exit 1", "ill")])
 def test_timeout_is_confirmed_with_more_time(first_try, second_try, reason):
     host = HostSpec(health_check=f'if [ "$SLURM_FT_SECOND_TRY" ]; then {second_try}; else {first_try}; fi')
     spec = RunSpec("run", ReplicaSpec(("true",)), host=host, policy=Policy(agent_timeout=0.5))

@@ -34,7 +34,7 @@ class Run:
         self.events = []
         self.pods = {}
         self.api = Mock(get=lambda kind, name: {"metadata": {}})
-        effects = Mock(launch=lambda *_: (0, ""), hold=lambda: "")
+        effects = Mock(launch=lambda *_: (0, ""), hold_reason=lambda: None)
         self.supervisor = Supervisor(spec.policy, effects, self.events.append, itertools.count(1.0).__next__)
         self.record = self.supervisor.record
         launcher = SimpleNamespace(api=self.api, run="a", pods=SimpleNamespace(current=self.pods))

@@ -683,7 +683,7 @@ class Agent:
             await asyncio.sleep(FORK_POLL_INTERVAL)  # the zygote is still importing
         if not error:
             self._attempt.exits.injected.add(rank)
-        return error
+        return error or ""
 
     async def _inject_when_started(self, message: Inject) -> None:
         await self._start_done.wait()

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable
-from functools import partial
 from typing import cast
 
 from slurm_ft.errors import UsageError
@@ -28,8 +27,8 @@ def inject(
     seconds: float | None,
     send_signal: Callable[[int, int], bool],
     send: Callable[[int, RankFault], bool],
-) -> str:
-    """Injects a fault into a rank or this node. Returns an error message, or '' on success.
+) -> str | None:
+    """Injects a fault into a rank or this node. Returns why that is not possible, or None on success.
 
     `send_signal` signals a rank, and `send` sends it a command. Both return whether they reached the rank.
     """
@@ -38,21 +37,32 @@ def inject(
     except UsageError:
         return f"`{kind}` is not a known fault kind"
     if fault.target is Target.HOST:
-        duration = (fault.lasts if seconds is None else seconds) or 0.0
-        action = (
-            partial(os.kill, os.getpid(), signal.SIGKILL) if fault.name == "agent" else partial(_freeze_all, duration)
-        )
-        asyncio.get_running_loop().call_later(NODE_FAULT_DELAY, action)
-        return ""
+        duration = fault.lasts if seconds is None else seconds
+        _schedule_node_fault(fault.name, duration or 0.0)
+        return None
     if fault.name in SIGNALS:
-        return "" if send_signal(SIGNALS[fault.name], rank) else f"rank {rank} is not running"
+        was_reached = send_signal(SIGNALS[fault.name], rank)
+        return None if was_reached else f"rank {rank} is not running"
     if fault.name == "oom" and not memory_limit():
         return "the ranks' cgroup has no memory limit: the whole node would run out of memory"
-    if send(
-        rank, {"type": "exit", "code": code} if fault.name == "exit" else {"type": cast(InProcessFault, fault.name)}
-    ):
-        return ""
-    return f"rank {rank} is not a Python process that slurm-ft instruments; use kill, term or segv"
+    if not send(rank, _command_for(fault.name, code)):
+        return f"rank {rank} is not a Python process that slurm-ft instruments; use kill, term or segv"
+    return None
+
+
+def _command_for(name: str, exit_code: int) -> RankFault:
+    if name == "exit":
+        return {"type": "exit", "code": exit_code}
+    return {"type": cast(InProcessFault, name)}
+
+
+def _schedule_node_fault(name: str, seconds: float) -> None:
+    """Kills this process, or freezes it and its descendants. With 0 `seconds`, they stay frozen."""
+    loop = asyncio.get_running_loop()
+    if name == "agent":
+        loop.call_later(NODE_FAULT_DELAY, os.kill, os.getpid(), signal.SIGKILL)
+    else:
+        loop.call_later(NODE_FAULT_DELAY, _freeze_all, seconds)
 
 
 def _freeze_all(seconds: float) -> None:

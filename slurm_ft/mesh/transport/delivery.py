@@ -28,6 +28,7 @@ class Delivery:
         self._transmit(*self._unacknowledged[-1])
 
     def beat(self) -> None:
+        """Sends a heartbeat, which acknowledges the received messages and reveals lost ones."""
         self._transmit({"k": "beat", "sent": self._sent, "received": self._received, "resends": self._resends}, ())
 
     def accepts(self, header: Header) -> bool:

@@ -56,7 +56,7 @@ def can_report_errors() -> bool:
     return hasattr(sys.modules["torch"]._C._distributed_c10d, "ErrorType")
 
 
-def error_of(group: Any) -> str:
-    """Returns `TIMEOUT`, `COMM_ERROR` or `REMOTE_ERROR` once the group's watchdog has seen one, and otherwise ""."""
+def error_of(group: Any) -> str | None:
+    """Returns `TIMEOUT`, `COMM_ERROR` or `REMOTE_ERROR` once the group's watchdog has seen one, or else None."""
     name = str(group._get_backend(sys.modules["torch"].device("cuda")).get_error().name)
-    return "" if name == "SUCCESS" else name
+    return None if name == "SUCCESS" else name

@@ -33,7 +33,10 @@ from slurm_ft.train.runtime import flight_records
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MODES_THAT_END_THE_PROCESS = ("1", "3")
 POLL_INTERVAL = 0.25
-DESCRIPTIONS = {"TIMEOUT": "a collective has timed out"}
+DEFAULT_MODE = "3"
+DEFAULT_DUMP_MILLISECONDS = "15000"
+"""How long torch waits for the dump of its flight recorder."""
+TRUE_VALUES = ("1", "y", "yes", "t", "true")
 TORCH_HANDLES_ERRORS = (
     "this torch does not report NCCL errors to slurm-ft, and may end a survivor before it has written its just-in-time "
     "checkpoint; torch 2.7 and newer do"
@@ -42,15 +45,18 @@ TORCH_HANDLES_ERRORS = (
 failed: Publisher[Callable[[], None]] = Publisher()
 """Its subscribers save the rank's state before it ends. They may take any time."""
 
-_watched: weakref.WeakSet[Any] = weakref.WeakSet()
+_watched: weakref.WeakSet[Any] = weakref.WeakSet()  # the groups whose errors torch does not handle
 _poller: threading.Thread | None = None
-_exiting = threading.Event()
-_failed = threading.Event()
-_aborted = threading.Event()
+_exiting = threading.Event()  # the interpreter is shutting down
+_failed = threading.Event()  # the poller has seen an error, and is ending the rank
+_aborted = threading.Event()  # `abort_all` has begun to abort the groups
 
 
 def install(module: Any) -> None:
-    """Applies to all groups that are created from now on. `module` is torch.distributed.distributed_c10d."""
+    """Takes over the error handling of the groups that are created from now on.
+
+    `module` is torch.distributed.distributed_c10d.
+    """
     process_groups.around_creation(module, _create)
 
 
@@ -60,8 +66,12 @@ def has_failed() -> bool:
 
 
 def wait_if_ending() -> None:
-    """Holds a thread whose exception only follows from the abort, so that the rank's exit names the real cause."""
-    if _failed.is_set() and _aborted.is_set() and _poller is not None:
+    """Blocks until the process exits, if a group has failed and the groups have been aborted.
+
+    Call it in a thread whose exception may only follow from the abort, so that the rank's exit names the real cause.
+    """
+    was_aborted_after_error = _failed.is_set() and _aborted.is_set()
+    if was_aborted_after_error and _poller is not None:
         _poller.join()
 
 
@@ -81,7 +91,7 @@ def abort_after(seconds: float, device: Any) -> Iterator[None]:
 
 
 def abort_all(device: Any) -> None:
-    """Starts the abort that `abort_after` describes, unless it has been started before."""
+    """Aborts all NCCL groups of this rank in the background, once. See `abort_after` for the effects."""
 
     def abort(group: Any) -> None:
         with contextlib.suppress(RuntimeError):  # the script has destroyed the group
@@ -113,11 +123,12 @@ def environment(values: Mapping[str, str]) -> Iterator[None]:
 
 
 def _create(original: Callable[[], Any]) -> Any:
+    """Creates a process group with `original`, and watches it in place of torch where that is possible."""
     if not _may_take_over():
         return original()
     if not process_groups.can_report_errors():  # nobody would notice an error, so torch must go on handling them
         result = original()
-        if process_groups.nccl_groups() and not has_old_torch():  # that one has no such checkpoints
+        if process_groups.nccl_groups() and not has_old_torch():  # an old torch has no just-in-time checkpoints
             warn("nccl_errors", TORCH_HANDLES_ERRORS)
         return result
     with environment({ERROR_HANDLING: "0"}):
@@ -131,17 +142,25 @@ def _create(original: Callable[[], Any]) -> Any:
 
 
 def _may_take_over() -> bool:
-    """Returns False if the program handles errors itself, or if torch wraps its groups to debug them."""
-    mode = _setting("ASYNC_ERROR_HANDLING") or "3"
-    raises_in_wait = _setting("BLOCKING_WAIT").lower() in ("1", "y", "yes", "t", "true")
-    is_debugged = os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
-    uses_gpus = bool(sys.modules["torch"].version.cuda or sys.modules["torch"].version.hip)
-    return uses_gpus and mode in MODES_THAT_END_THE_PROCESS and not raises_in_wait and not is_debugged
+    """Returns whether torch would end the process after an NCCL error, so that this module may do that instead."""
+    version = sys.modules["torch"].version
+    uses_gpus = bool(version.cuda or version.hip)
+    if not uses_gpus:
+        return False
+    if _setting("ASYNC_ERROR_HANDLING", DEFAULT_MODE) not in MODES_THAT_END_THE_PROCESS:
+        return False  # the program handles errors itself
+    if _setting("BLOCKING_WAIT", "0").lower() in TRUE_VALUES:
+        return False  # `wait` raises the error
+    wraps_groups = os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
+    return not wraps_groups
 
 
-def _setting(name: str) -> str:
-    """torch also accepts the names that it used before 2.2."""
-    return os.environ.get(f"TORCH_NCCL_{name}") or os.environ.get(f"NCCL_{name}", "")
+def _setting(name: str, default: str) -> str:
+    """Returns one of torch's NCCL variables. torch also accepts the names that it used before 2.2."""
+    for variable in (f"TORCH_NCCL_{name}", f"NCCL_{name}"):
+        if value := os.environ.get(variable):
+            return value
+    return default
 
 
 def _start_polling() -> None:
@@ -153,7 +172,7 @@ def _start_polling() -> None:
 
 
 def _stop_polling() -> None:
-    """A thread that returns from torch during finalization crashes the process."""
+    """Joins the poller at exit, because a thread that returns from torch during finalization crashes the process."""
     _exiting.set()
     if _poller is not None:
         _poller.join()
@@ -161,32 +180,39 @@ def _stop_polling() -> None:
 
 def _poll() -> None:
     while not _exiting.wait(POLL_INTERVAL):
+        error = _find_error()
         # nccl2 reports an abort as an error. Whoever has asked for the checkpoint also ends the rank.
-        if (error := _find_error()) and not _aborted.is_set():
-            _end_rank(error)
+        if error is not None and not _aborted.is_set():
+            _end_rank(is_timeout=error == "TIMEOUT")
 
 
-def _find_error() -> str:
+def _find_error() -> str | None:
+    """Returns the error of the first watched group that has one, as `process_groups.error_of` names it."""
     for group in process_groups.nccl_groups():
+        if group not in _watched:
+            continue
         try:
-            if group in _watched and (error := process_groups.error_of(group)):
-                return error
+            error = process_groups.error_of(group)
         except (AttributeError, RuntimeError) as problem:
             warn("nccl_errors", f"a failed collective may not end this rank: its group cannot be polled ({problem})")
-    return ""
+            continue
+        if error is not None:
+            return error
+    return None
 
 
-def _end_rank(error: str) -> None:
+def _end_rank(is_timeout: bool) -> None:
     """Exits once the state is saved, and torch has had its usual time to dump the flight recorder."""
     _failed.set()
-    dumped_at = time.monotonic() + int(_setting("WAIT_TIMEOUT_DUMP_MILSEC") or 15_000) / 1000
+    dump_seconds = int(_setting("WAIT_TIMEOUT_DUMP_MILSEC", DEFAULT_DUMP_MILLISECONDS)) / 1000
+    dumped_at = time.monotonic() + dump_seconds
     try:
-        if error == "TIMEOUT":  # before the save, which may abort the collectives
+        if is_timeout:  # before the save, which may abort the collectives
             flight_records.after_timeout()
         failed.emit()
     finally:
         time.sleep(max(0.0, dumped_at - time.monotonic()))
-        cause = DESCRIPTIONS.get(error, "a peer or the network has failed")
+        cause = "a collective has timed out" if is_timeout else "a peer or the network has failed"
         with contextlib.suppress(OSError):
             faulthandler.dump_traceback(2)
             os.write(2, f"slurm-ft: NCCL reports that {cause}; this rank ends\n".encode())

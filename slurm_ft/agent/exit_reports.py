@@ -78,20 +78,18 @@ class ExitReports:
         return report
 
     def failure(self, rank_exit: Exit, first_rank: int, message: str = "", traceback: str = "") -> RankFailed:
+        """Describes a failed rank. `message` and `traceback` are those of its error, if it has left any."""
         rank = rank_exit.rank
-        is_injected = rank in self.injected
-        may_be_killed = rank_exit.code in SIGKILL_CODES or (rank_exit.wrapper_runs and not message)
-        may_be_oom = may_be_killed and not is_injected
-        oom_reason = self.oom.describe_kill() if may_be_oom else ""
-        description = f"rank {rank} was killed {oom_reason}" if oom_reason else rank_exit.description
-        if rank_exit.code > 0 and not oom_reason and (added := self.resume_arguments.get(rank)):
-            description += f" {ADDED_ARGUMENTS} `{added}`"
+        oom_kill = self._find_oom_kill(rank_exit, has_raised=bool(message))
+        what = self._describe_cause(rank_exit, oom_kill)
+        if message:
+            what += f": {message}"
         report: RankFailed = {
             "type": "rank_failed",
             "attempt": self.attempt,
             "rank": rank,
             "host": self.host,
-            "what": f"{description}: {message}" if message else description,
+            "what": what,
             "code": rank_exit.code,
             "signal": rank_exit.signal_name,
             "age": time.monotonic() - rank_exit.at,
@@ -103,10 +101,28 @@ class ExitReports:
             report["behind_wrapper"] = True
         if self.gpus:
             report["gpu"] = self.gpus[(rank - first_rank) % len(self.gpus)]
-        if oom_reason:
+        if oom_kill:
             report["oom"] = True
-        if oom_reason and self.oom.has_hit_job():
-            report["job_oom"] = True
-        if is_injected:
+            if self.oom.has_hit_job():
+                report["job_oom"] = True
+        if rank in self.injected:
             report["injected"] = True
         return report
+
+    def _find_oom_kill(self, rank_exit: Exit, has_raised: bool) -> str | None:
+        """Returns a phrase such as "by the OOM killer" if that is what has ended the rank."""
+        if rank_exit.rank in self.injected:
+            return None
+        # While its wrapper runs, the exit code of the training is unknown.
+        vanished_behind_wrapper = rank_exit.wrapper_runs and not has_raised
+        if rank_exit.code in SIGKILL_CODES or vanished_behind_wrapper:
+            return self.oom.describe_kill() or None
+        return None
+
+    def _describe_cause(self, rank_exit: Exit, oom_kill: str | None) -> str:
+        if oom_kill:
+            return f"rank {rank_exit.rank} was killed {oom_kill}"
+        added = self.resume_arguments.get(rank_exit.rank)
+        if added and rank_exit.code > 0:  # the program may have rejected them
+            return f"{rank_exit.description} {ADDED_ARGUMENTS} `{added}`"
+        return rank_exit.description

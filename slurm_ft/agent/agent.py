@@ -6,7 +6,8 @@ Ranks keep running while the controller is unreachable, and the agents start a n
 The agent and its parts run in one thread, so they need no locks, but any `await` may let a later command overtake an
 earlier one. Whatever may block on the run folder goes to an `IOThread`: a hung file system must not stop heartbeats.
 
-controller_link.py has the connection to the controller, and attempt.py handles what the ranks report.
+Start reading at `run` and `_handle_command`. controller_link.py has the connection to the controller, attempt.py
+handles what the ranks report, and restart_cleanup.py prepares the node for the next attempt.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.exit_reports import POSTMORTEM_TIMEOUT, ExitReports
 from slurm_ft.agent.failover import HeadFailover
+from slurm_ft.agent.fencing import fence_when_cut_off
 from slurm_ft.agent.gpu_memory import GpuMemory
+from slurm_ft.agent.injection import inject_fault
 from slurm_ft.agent.keeper_requests import KeeperRequests
 from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.layout_reports import LayoutReports
@@ -39,21 +42,20 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
+from slurm_ft.agent.restart_cleanup import RestartCleanup
 from slurm_ft.agent.sigterm import SigtermHold
 from slurm_ft.agent.slow_start import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.timeouts import HANG_AFTER, PERMANENT, startup_limit
+from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.faults.inject import inject
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.gpu_visibility import bus_ids
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.world.pins import check_command
 from slurm_ft.util.aio import Tasks, wait_for
@@ -61,6 +63,7 @@ from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.protocol import (
+    Ack,
     AgentIdentity,
     Cleared,
     Command,
@@ -70,6 +73,8 @@ from slurm_ft.wire.protocol import (
     LauncherStarted,
     LaunchRequest,
     Packet,
+    Save,
+    Shutdown,
     Start,
 )
 from slurm_ft.wire.rank_packets import MeshStop
@@ -77,13 +82,8 @@ from slurm_ft.wire.state_network import select_network
 
 PROGRESS_INTERVAL = 0.25
 """The time between progress samples early in an attempt, as a fraction of the heartbeat interval."""
-FORK_POLL_INTERVAL = 0.05
 RECONNECT_AFTER = 3.0
-FENCE_CHECK_INTERVAL = 0.25
-FENCE_AFTER = 1.75
-FENCE_PROBE_TIMEOUT = 0.8
-"""Seconds of controller silence before the agent probes the Lighthouse, and the timeout of that probe. Together they
-must be short enough to fence a partitioned node before the controller declares it lost."""
+"""Seconds of controller silence after which the agent connects again."""
 RESTORE_FRACTION = 0.25
 """Fraction of `launch_timeout` after which ranks start although the compile caches are still being restored."""
 
@@ -117,13 +117,13 @@ class Agent:
             self._paths, self._spec, self._global_index, host, link.silence, link.address, link.observe_epoch
         )
         self._proxy = LighthouseProxy(self._paths.lighthouse)
-        self._lighthouse = ""  # the proxy's URL, if the run has a Lighthouse
+        self._lighthouse: str | None = None  # the proxy's URL, if the run has a Lighthouse
         self._has_donor = False  # as of the controller's last reply
         self._orphaned = False
         self._time_limit_warned = False
         self._mesh_stop: tuple[str, int] | None = None
         self._sigterm = SigtermHold(link.request_heartbeat, partial(self._shut_down_on_signal, signal.SIGTERM))
-        self._outlived_sigterm: set[int] = set()  # the ranks that have left it to the agent
+        self._outlived_sigterm: set[int] = set()  # the ranks that have received SIGTERM, and let the agent decide
 
         # The node, across attempts
         self._socket = RankSocket(self._on_packet, self._on_launch_request)
@@ -148,11 +148,18 @@ class Agent:
         """Serves the controller until shutdown. Returns the agent's exit code."""
         self._handle_signals()
         gpus = await asyncio.to_thread(all_gpus)
-        platform = next((gpu.platform for gpu in gpus), "")
+        platform = gpus[0].platform if gpus else ""
         self._gpus = bus_ids(os.environ, gpus, platform)
-        keeps_live_state = "live" in env.KEEPER_MODES.get(self._spec.replica.keeper, ())
-        shares_gpus = self._spec.replicas > 1 and backend_of(self._spec.cluster).is_one_machine
-        self._gpu_memory = GpuMemory(self._gpus, others_hold_some=keeps_live_state or shares_gpus)
+        self._gpu_memory = GpuMemory(self._gpus, others_hold_some=self._others_hold_gpu_memory())
+        self._cleanup = RestartCleanup(
+            run_dir=self._paths.root,
+            replica=self._replica,
+            hosts=self._hosts,
+            cleaner=self._cleaner,
+            gpu_memory=self._gpu_memory,
+            files=self._files,
+            preserve_timeout=self._spec.policy.launch_timeout * RESTORE_FRACTION,
+        )
         self._lighthouse = await self._proxy.start()
         self._planner = Planner(
             paths=self._paths,
@@ -161,37 +168,51 @@ class Agent:
             hosts=self._hosts,
             index=self._index,
             socket=self._socket.name,
-            lighthouse=self._lighthouse,
+            lighthouse=self._lighthouse or "",
             platform=platform,
             gpus=len(gpus),
             bus_ids=self._gpus,
         )
-        if self._standby_ranks is None:
-            self._ranks = Ranks(self._on_rank_exit, self._planner.preload(), self._planner.learning_environment())
-        else:
-            self._ranks = self._standby_ranks
-        self._ranks.on_exit = self._on_rank_exit
-        self._ranks.attached_pid = self._socket.attached_pid
-        if os.environ.get(env.SIGNALS_ALL):
-            self._ranks.defer_exit = lambda handler: self._spawn(self._unless_preempted(handler))
-            self._ranks.has_own_sigterm = lambda rank: self._sigterm.is_preempted and rank not in self._outlived_sigterm
+        self._ranks = self._set_up_ranks()
         healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
         if healthy:
-            if is_mesh_worker(self._spec.replica.command):
-                self._spawn(run_relay(self._paths, self._global_index, self._socket.name))
-            self._send_hello()
-            self._spawn(self._receive_loop())
-            self._spawn(self._heartbeat_loop())
-            self._spawn(self._link.request_heartbeats_on_connect())
-            self._spawn(self._progress_loop())
-            self._spawn(self._cleaner.watch())
-            self._spawn(self._failover.watch())
-            self._spawn(self._failover.watch_slurmctld())
-            if self._lighthouse:
-                self._spawn(self._fencing_loop())
+            self._start_serving()
         code = await self._exit_code
         await self._close(code)
         return code
+
+    def _others_hold_gpu_memory(self) -> bool:
+        keeps_live_state = "live" in env.KEEPER_MODES.get(self._spec.replica.keeper, ())
+        shares_gpus = self._spec.replicas > 1 and backend_of(self._spec.cluster).is_one_machine
+        return keeps_live_state or shares_gpus
+
+    def _set_up_ranks(self) -> Ranks:
+        """Creates the supervisor of the node's processes, or takes over the standby's, and connects its callbacks."""
+        if self._standby_ranks is None:
+            ranks = Ranks(self._on_rank_exit, self._planner.preload(), self._planner.learning_environment())
+        else:
+            ranks = self._standby_ranks
+        ranks.on_exit = self._on_rank_exit
+        ranks.attached_pid = self._socket.attached_pid
+        if os.environ.get(env.SIGNALS_ALL):
+            ranks.defer_exit = lambda handler: self._spawn(self._unless_preempted(handler))
+            ranks.has_own_sigterm = lambda rank: self._sigterm.is_preempted and rank not in self._outlived_sigterm
+        return ranks
+
+    def _start_serving(self) -> None:
+        """Introduces the agent to the controller, and starts the background tasks."""
+        if is_mesh_worker(self._spec.replica.command):
+            self._spawn(run_relay(self._paths, self._global_index, self._socket.name))
+        self._send_hello()
+        self._spawn(self._receive_loop())
+        self._spawn(self._heartbeat_loop())
+        self._spawn(self._link.request_heartbeats_on_connect())
+        self._spawn(self._progress_loop())
+        self._spawn(self._cleaner.watch())
+        self._spawn(self._failover.watch())
+        self._spawn(self._failover.watch_slurmctld())
+        if self._lighthouse:
+            self._spawn(fence_when_cut_off(self._link, self._proxy))
 
     async def _close(self, code: int) -> None:
         await self._tasks.cancel_all()
@@ -210,8 +231,11 @@ class Agent:
             loop.add_signal_handler(signal.SIGTERM, self._sigterm.on_signal)
         warning = job_signals.step_warning_signal(os.environ)
         for signum in job_signals.nonfatal_signals(os.environ):
-            # Without `B:`, sbatch's --signal goes to the job steps and not to the head, so agents relay it.
-            loop.add_signal_handler(signum, self._on_warning if signum == warning else lambda: None)
+            if signum == warning:
+                # Without `B:`, sbatch's --signal goes to the job steps and not to the head, so agents relay it.
+                loop.add_signal_handler(signum, self._on_time_limit_warning)
+            else:
+                loop.add_signal_handler(signum, lambda: None)
 
     async def _prepare_node(self) -> None:
         """Selects the network for state and restores the compile caches, while the zygote imports the program."""
@@ -237,7 +261,7 @@ class Agent:
     def _shut_down_on_signal(self, number: int, run_ends: bool = False) -> None:
         self._spawn(self._shut_down(self._spec.policy.stop_grace, 128 + number, run_ends))
 
-    def _on_warning(self) -> None:
+    def _on_time_limit_warning(self) -> None:
         self._time_limit_warned = True
         self._link.request_heartbeat()
 
@@ -299,22 +323,25 @@ class Agent:
 
         The layout, the keeper and a stop outlast an attempt. All other packets concern only the current one.
         """
-        if packet.get("type") == "replica_use":
-            self._layout.handle_packet(packet)
-        elif packet.get("type") == "keeper" and packet.get("handed_over"):
-            self._keeper.note_handover()
-        elif packet.get("type") == "keeper":
-            self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
-        elif packet.get("type") == "donor":
-            self._socket.send(rank, {"type": "donor", "exists": self._has_donor})
-        elif packet.get("type") == "sigterm":
-            self._on_rank_sigterm(rank)
-        elif packet.get("type") == "mesh_stop":
-            stop = cast(MeshStop, packet)
-            self._mesh_stop = stop["why"], stop["code"]
-            self._link.request_heartbeat()
-        else:
-            self._attempt.on_packet(rank, packet)
+        match packet.get("type"):
+            case "replica_use":
+                self._layout.handle_packet(packet)
+            case "keeper" if packet.get("handed_over"):
+                self._keeper.note_handover()
+            case "keeper":
+                self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
+            case "donor":
+                self._socket.send(rank, {"type": "donor", "exists": self._has_donor})
+            case "sigterm":
+                self._on_rank_sigterm(rank)
+            case "mesh_stop":
+                self._on_mesh_stop(cast(MeshStop, packet))
+            case _:
+                self._attempt.on_packet(rank, packet)
+
+    def _on_mesh_stop(self, stop: MeshStop) -> None:
+        self._mesh_stop = stop["why"], stop["code"]
+        self._link.request_heartbeat()
 
     def _on_rank_sigterm(self, rank: int) -> None:
         """Tells a rank that has received SIGTERM to die, unless the signal announces a preemption."""
@@ -335,6 +362,7 @@ class Agent:
             action()
 
     async def _provide_keeper(self, rank: int, attempt: int, lasting: bool) -> None:
+        """Answers a rank that asks for the socket of the node's keeper, which may have to start first."""
         path = await self._keeper.get(lasting)
         if attempt == self._attempt.number:
             self._socket.send(rank, {"type": "keeper", "path": path or "", "lasting": lasting})
@@ -343,6 +371,7 @@ class Agent:
         self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": key, "text": text})
 
     def _watch_attachment(self, attempt: int) -> None:
+        """Arranges for a warning if the attempt trains without slurm-ft's hooks."""
         if self._spec.roles:  # the ranks of a Monarch job train nothing themselves
             return
         if not self._spec.replica.hooks:
@@ -360,25 +389,28 @@ class Agent:
         )
         self._spawn(self._attachment.run())
 
+    # The node's health
+
     async def _check_new_node(self) -> bool:
         """Waits for the GPUs' memory in a new job step, and returns whether the node passes its health check.
 
         The previous job step may have run on these GPUs a moment ago. A failed check shuts the agent down.
         """
         follows_ranks = self._identity["step"] > 1 and self._standby_ranks is None
-        if held := await self._gpu_memory.wait(follows_ranks):
-            print(f"slurm-ft agent: {held}", file=sys.stderr)
+        if warning := await self._gpu_memory.wait(follows_ranks):
+            print(f"slurm-ft agent: {warning}", file=sys.stderr)
         return await self._pass_health_check_or_shut_down()
 
     async def _pass_health_check_or_shut_down(self) -> bool:
         """Returns whether the node passes the run's health check. If not, reports the node and shuts the agent down."""
         recovering = self._attempt.number > 0 or self._standby_ranks is not None  # a spare was checked in advance
         problem = await health_check.find_problem(self._spec, self._host, recovering)
-        if problem:
-            print(f"slurm-ft agent: {self._host} failed its health check: {problem}", file=sys.stderr, flush=True)
-            self._link.send({"type": "unfit", **self._identity, "what": problem})
-            self._spawn(self._shut_down(self._spec.policy.kill_grace, EXIT_LAUNCH))
-        return not problem
+        if problem is None:
+            return True
+        print(f"slurm-ft agent: {self._host} failed its health check: {problem}", file=sys.stderr, flush=True)
+        self._link.send({"type": "unfit", **self._identity, "what": problem})
+        self._spawn(self._shut_down(self._spec.policy.kill_grace, EXIT_LAUNCH))
+        return False
 
     # Background tasks
 
@@ -404,14 +436,12 @@ class Agent:
         # Reports go first, so that `told` covers them and the controller can notice their loss.
         self._attempt.aggregator.flush()
         self._link.outbox.flush()
-        launcher_may_add_ranks = self._resizable and bool(self._ranks)
-        count_is_known = self._start_done.is_set() and not launcher_may_add_ranks and not self._attempt.unreported_exits
         heartbeat: Heartbeat = {
             "type": "alive",
             "attempt": self._attempt.number,
             "told": self._link.outbox.last,
             "epoch": self._link.epoch,
-            "ranks": len(self._ranks.numbers) if count_is_known else None,
+            "ranks": self._count_running_ranks(),
             "warned": self._time_limit_warned,
             **self._attempt.aggregator.heartbeat_fields(),
         }
@@ -428,18 +458,13 @@ class Agent:
             heartbeat["replica_use"] = self._layout.use
         self._link.send_heartbeat(heartbeat)
 
-    async def _fencing_loop(self) -> None:
-        """Fences the ranks when both the controller and the Lighthouse are unreachable.
-
-        The controller will replace a partitioned node, so its ranks must not rejoin the quorum when the network
-        recovers. If only the controller is down, they keep training.
-        """
-        while True:
-            await asyncio.sleep(FENCE_CHECK_INTERVAL)
-            cut_off = self._link.silence() > FENCE_AFTER and not await self._proxy.is_reachable(FENCE_PROBE_TIMEOUT)
-            if cut_off and not self._proxy.fenced:
-                print("slurm-ft agent: controller and Lighthouse are unreachable; fencing the ranks", file=sys.stderr)
-                self._proxy.fence()
+    def _count_running_ranks(self) -> int | None:
+        """Returns how many ranks are running, or None while the controller must not rely on that number."""
+        is_starting = not self._start_done.is_set()
+        launcher_may_add_ranks = self._resizable and bool(self._ranks)
+        if is_starting or launcher_may_add_ranks or self._attempt.unreported_exits:
+            return None
+        return len(self._ranks.numbers)
 
     # Commands from the controller
 
@@ -447,7 +472,7 @@ class Agent:
         previous_epoch = 0
         while True:
             command = await self._link.receive()
-            has_new_head = self._link.epoch > previous_epoch > 0
+            has_new_head = previous_epoch > 0 and self._link.epoch > previous_epoch
             previous_epoch = self._link.epoch
             # A new head starts its Lighthouse before its controller, so the new address is already published.
             if self._lighthouse and has_new_head:
@@ -455,61 +480,89 @@ class Agent:
             self._handle_command(command)
 
     def _handle_command(self, message: Command) -> None:
-        if message["type"] == "alive":
-            self._proxy.fenced = False  # the controller has not replaced this node
-            self._proxy.set_muted(message.get("left_out", self._proxy.is_muted))
-            self._link.outbox.acknowledge(int(message.get("got", 0)))
-            self._has_donor = bool(message.get("has_donor"))
-            if message.get("layout_settled"):
-                self._layout.settle()
-            if message.get("finishing") == self._attempt.number:
-                self._watch_finishing(self._attempt)
-        elif message["type"] == "start":
-            self._start_attempt(message)
-        elif message["type"] == "clear":
-            self._spawn(self._clear(message["attempt"], message["grace"], message["stacks"]))
-        elif message["type"] == "shutdown":
-            waits_for_jit = message.get("jit", True) and message["grace"] > 0
-            if not waits_for_jit:
-                self._attempt.jit.cancel()
-            self._spawn(self._shut_down(message["grace"], 0, message.get("run_ends", False)))
-        elif message["type"] == "sigterm":
-            self._sigterm.on_answer(message["keep_ranks"], message.get("run_ends", False))
-        elif message["type"] == "jit":
-            self._spawn(self._attempt.jit.write())
-        elif message["type"] == "early_jit":
-            self._attempt.jit.write_early()
-        elif message["type"] == "inject":
-            self._spawn(self._inject_when_started(message))
-        elif message["type"] == "stall_logs":
-            self._ranks.logs.stall(message["seconds"])
-        elif message["type"] == "abort":
-            for rank in self._socket.ranks():  # a replica has failed: abort the collectives that wait for it
-                self._socket.send(rank, message)
-        elif message["type"] == "save":
-            if message["attempt"] == self._attempt.number:
-                if message.get("pause"):
-                    self._attempt.pauses.request(message["id"], Method.CHECKPOINT)
-                self._attempt.request_checkpoint(message["id"])
-        elif message["type"] == "pause":
-            if message["attempt"] == self._attempt.number:
-                self._attempt.pauses.request(message["id"], message["method"])
-        elif message["type"] == "periodic_save":
-            self._attempt.checkpoints.request_periodic(message["id"], self._ranks.numbers, message["signal"])
-        elif message["type"] == "ping":
-            self._link.outbox.flush()
-            self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})
-        elif message["type"] == "confirmed":
-            self._spawn(self._confirm(message))
-        elif (
-            message["type"] == "sync_advice" or message["type"] == "final_turn" or message["type"] == "load_final_model"
-        ):
-            self._socket.broadcast(message)
-        elif message["type"] == "who":  # the controller has restarted or missed a message
-            self._send_hello()
-            self._attempt.aggregator.resend_progress()  # first, because a failure is dated by the last known step
-            self._link.outbox.resend()
-            self._attempt.checkpoints.resend()
+        """Executes a command of the controller (wire/protocol.py). Whatever has to wait becomes a background task."""
+        match message["type"]:
+            case "alive":
+                self._on_ack(message)
+            case "who":
+                self._resend_everything()
+            case "ping":
+                self._link.outbox.flush()
+                self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})
+
+            # Starting and stopping
+            case "start":
+                self._start_attempt(message)
+            case "clear":
+                self._spawn(self._clear(message["attempt"], message["grace"], message["stacks"]))
+            case "shutdown":
+                self._on_shutdown(message)
+            case "sigterm":
+                self._sigterm.on_answer(message["keep_ranks"], message.get("run_ends", False))
+
+            # Checkpoints
+            case "jit":
+                self._spawn(self._attempt.jit.write())
+            case "early_jit":
+                self._attempt.jit.write_early()
+            case "save":
+                self._on_save(message)
+            case "periodic_save":
+                self._attempt.checkpoints.request_periodic(message["id"], self._ranks.numbers, message["signal"])
+            case "pause":
+                if message["attempt"] == self._attempt.number:
+                    self._attempt.pauses.request(message["id"], message["method"])
+
+            # Commands for the ranks
+            case "abort":  # a replica has failed: abort the collectives that wait for it
+                for rank in self._socket.ranks():
+                    self._socket.send(rank, message)
+            case "confirmed":
+                self._spawn(self._confirm(message))
+            case "sync_advice" | "final_turn" | "load_final_model":
+                self._socket.broadcast(message)
+
+            # Injected faults
+            case "inject":
+                self._spawn(self._inject_when_started(message))
+            case "stall_logs":
+                self._ranks.logs.stall(message["seconds"])
+
+    def _on_ack(self, ack: Ack) -> None:
+        """Applies the controller's reply to a heartbeat."""
+        self._proxy.fenced = False  # the controller has not replaced this node
+        self._proxy.set_muted(ack.get("left_out", self._proxy.is_muted))
+        self._link.outbox.acknowledge(int(ack.get("got", 0)))
+        self._has_donor = bool(ack.get("has_donor"))
+        if ack.get("layout_settled"):
+            self._layout.settle()
+        if ack.get("finishing") == self._attempt.number:
+            self._watch_finishing(self._attempt)
+
+    def _resend_everything(self) -> None:
+        """Brings a controller up to date that has restarted or missed a message."""
+        self._send_hello()
+        self._attempt.aggregator.resend_progress()  # first, because a failure is dated by the last known step
+        self._link.outbox.resend()
+        self._attempt.checkpoints.resend()
+
+    def _on_shutdown(self, message: Shutdown) -> None:
+        waits_for_jit = message.get("jit", True) and message["grace"] > 0
+        if not waits_for_jit:
+            self._attempt.jit.cancel()
+        self._spawn(self._shut_down(message["grace"], 0, message.get("run_ends", False)))
+
+    def _on_save(self, message: Save) -> None:
+        if message["attempt"] != self._attempt.number:
+            return
+        if message.get("pause"):
+            self._attempt.pauses.request(message["id"], Method.CHECKPOINT)
+        self._attempt.request_checkpoint(message["id"])
+
+    async def _inject_when_started(self, message: Inject) -> None:
+        await self._start_done.wait()
+        report = await inject_fault(message, self._ranks, self._socket, lambda: self._attempt)
+        self._link.report(report)
 
     async def _confirm(self, message: Confirmed) -> None:
         """Passes on the controller's reply, unless this node knows of a reason not to commit."""
@@ -518,8 +571,11 @@ class Agent:
             refusal = "the quorum may have come from a replaced Lighthouse"
         elif self._to_clear >= self._attempt.number:  # a frozen rank wakes up for its stack dump
             refusal = "this attempt has failed"
-        wait = message.get("wait", False) and refusal == message.get("refusal")
+        is_controllers_refusal = refusal == message.get("refusal")
+        wait = message.get("wait", False) and is_controllers_refusal  # this node's own refusals are never lifted
         self._socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": refusal, "wait": wait})
+
+    # Starting an attempt
 
     def _start_attempt(self, message: Start) -> None:
         """Plans this node's ranks for a new attempt, and starts them in the background."""
@@ -541,9 +597,9 @@ class Agent:
         self._launched = LaunchedRanks(
             attempt, self._index, self._ranks, plans, replan, self._files, self._on_launcher_started
         )
-        if attempt == 1 and self._global_index == 0:
-            self._spawn(self._launched.watch_for_unpatched())
         if self._global_index == 0:  # the other nodes run the same command
+            if attempt == 1:
+                self._spawn(self._launched.watch_for_unpatched())
             self._watch_attachment(attempt)
         self._spawn(self._start_ranks(attempt, plans))
 
@@ -555,19 +611,10 @@ class Agent:
         """
         with contextlib.suppress(OSError):
             await self._files.do(partial(create_logs, plans))
-            if self._index == 0 and plans[0].environment[env.PINNED]:
-                check = partial(check_command, self._spec.replica.command, plans[0].environment)
-                for key, text in (await self._files.do(check)).items():
-                    self._warn(attempt, key, text)
+            await self._check_pinned_files(attempt, plans[0])
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
-        is_swept = self._cleared == attempt - 1
-        summary = "" if is_swept else await self._remove_leftovers(attempt)
-        unlocked = await self._cleaner.release_for_other_nodes(attempt, self._hosts) if attempt > 1 else ""
-        for text in filter(None, (summary, unlocked)):
-            print(f"slurm-ft agent: before attempt {attempt}: {text}", file=sys.stderr)
-        if attempt > 1:
-            await self._preserve_checkpoints()
+        await self._cleanup.before_start(attempt, is_swept=self._cleared == attempt - 1)
         self._oom.reset()
         # Commands may have arrived meanwhile.
         still_wanted = attempt == self._attempt.number and self._to_clear < attempt
@@ -576,22 +623,21 @@ class Agent:
             self._watch_startup(self._attempt)
         self._start_done.set()
 
-    async def _preserve_checkpoints(self) -> None:
-        """Links the program's checkpoints before it can delete them, which even its wrapper script may do."""
-        try:
-            link = self._files.do(lambda: current_series(self._paths.root, str(self._replica)).link())
-            await wait_for(link, self._spec.policy.launch_timeout * RESTORE_FRACTION)
-        except OSError as error:  # including a timeout
-            print(f"slurm-ft agent: cannot preserve the program's checkpoints: {error!r}", file=sys.stderr)
+    async def _check_pinned_files(self, attempt: int, plan: RankPlan) -> None:
+        """Reports the warnings about the command's pinned files, on the replica's first node."""
+        if self._index != 0 or not plan.environment[env.PINNED]:
+            return
+        warnings = await self._files.do(partial(check_command, self._spec.replica.command, plan.environment))
+        for key, text in warnings.items():
+            self._warn(attempt, key, text)
 
     def _watch_startup(self, attempt: Attempt) -> None:
         def attached_ranks() -> list[int]:
             all_attached = set(self._ranks.numbers) <= set(self._socket.ranks())
             return list(self._ranks.command_pids.values()) if all_attached else []
 
-        policy = self._spec.policy
         attempt.startup = StartupWatch(
-            timeout=policy.startup_timeout or startup_limit(policy.hang_after or HANG_AFTER),
+            timeout=self._spec.policy.startup_timeout or startup_limit(self._hang_timeout),
             pids=attached_ranks,
             is_starting=lambda: attempt is self._attempt and not attempt.aggregator.is_past_startup,
             has_trained=lambda: attempt.aggregator.trained,
@@ -602,10 +648,17 @@ class Agent:
         self._spawn(attempt.startup.run())
 
     def _watch_finishing(self, attempt: Attempt) -> None:
-        if not attempt.finishing.is_started:
-            attempt.finishing.is_started = True
-            timeout = self._spec.policy.hang_after or HANG_AFTER
-            self._spawn(attempt.finishing.run(timeout, is_current=lambda: attempt is self._attempt))
+        if attempt.finishing.is_started:
+            return
+        attempt.finishing.is_started = True
+        self._spawn(attempt.finishing.run(self._hang_timeout, is_current=lambda: attempt is self._attempt))
+
+    @property
+    def _hang_timeout(self) -> float:
+        """The run's `hang_after`, or its default if the detection of hangs is off."""
+        return self._spec.policy.hang_after or HANG_AFTER
+
+    # Stopping the ranks
 
     async def _clear(self, attempt: int, grace: float, hangs: bool) -> None:
         """Stops an attempt's ranks, or cancels their start, and prepares the node for the next attempt.
@@ -615,37 +668,34 @@ class Agent:
         self._to_clear = max(self._to_clear, attempt)
         if attempt == self._attempt.number:
             self._attempt.report_dying_ranks()
-        if hangs and attempt == self._attempt.number:
-            step_of = self._attempt.aggregator.step_of
-            self._link.report(await self._attempt.positions.gather(self._ranks, step_of, self._files))
+            if hangs:
+                step_of = self._attempt.aggregator.step_of
+                positions = await self._attempt.positions.gather(self._ranks, step_of, self._files)
+                self._link.report(positions)
         await self._cleaner.scan_shared_memory()
         if attempt < self._attempt.number:
             return
         await self._ranks.clear(grace, self._attempt.jit.write)
         self._attempt.aggregator.flush(last=True)  # this node may be the only one that reports steps
-        summary = await self._remove_leftovers(attempt + 1)  # first, or the check would take the GPUs for occupied
+        # This goes first, or the health check would take the GPUs for occupied.
+        leftovers = await self._cleanup.remove_leftovers(attempt + 1)
         if not await self._pass_health_check_or_shut_down():
             return
         with contextlib.suppress(TimeoutError):  # the job log does not return to an earlier attempt
             await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
         self._cleared = attempt
+        self._report_cleared(attempt, leftovers)
+
+    def _report_cleared(self, attempt: int, leftovers: list[str]) -> None:
         message: Cleared = {"type": "cleared", "attempt": attempt, "index": self._index, "port": self._offer_port()}
-        if summary:
-            message["leftovers"] = summary
+        if leftovers:
+            message["leftovers"] = "; ".join(leftovers)
         if self._oom.has_hit_job():  # not only ranks are killed, but also data loader workers and keepers
             message["job_oom"] = True
         self._link.report(message)
 
-    async def _remove_leftovers(self, attempt: int) -> str:
-        """Removes what the attempts before `attempt` have left, and waits for their GPU memory.
-
-        Returns a summary, or ''.
-        """
-        summary = await self._cleaner.sweep(attempt)
-        held = await self._gpu_memory.wait() if attempt > 1 else ""
-        return "; ".join(filter(None, (summary, held)))
-
     async def _exit_if_orphaned(self, silence: float) -> None:
+        """Stops the ranks and exits, unless the controller ends its `silence` within a last short wait."""
         # The whole job may just have resumed from `scontrol suspend`. Give the controller time to respond.
         await asyncio.sleep(RECONNECT_AFTER)
         self._orphaned = self._link.silence() > silence
@@ -669,32 +719,3 @@ class Agent:
         await self._ranks.logs.flush()
         if not self._exit_code.done():
             self._exit_code.set_result(code)
-
-    async def _inject(self, message: Inject) -> str:
-        """Injects a fault. Returns an error message, or '' on success."""
-        if message["kind"] == "link":
-            self._attempt.take_link_down(message.get("seconds") or PERMANENT)
-            return ""
-        rank = message["rank"]
-        while error := inject(message["kind"], rank, message.get("seconds"), self._ranks.signal, self._socket.send):
-            awaits_fork = rank in self._ranks.numbers and rank not in self._ranks.pids
-            if not awaits_fork:
-                break
-            await asyncio.sleep(FORK_POLL_INTERVAL)  # the zygote is still importing
-        if not error:
-            self._attempt.exits.injected.add(rank)
-        return error or ""
-
-    async def _inject_when_started(self, message: Inject) -> None:
-        await self._start_done.wait()
-        error = await self._inject(message)
-        self._link.report(
-            {
-                "type": "injected",
-                "error": error,
-                "id": message["id"],
-                "rank": message["rank"],
-                "kind": message["kind"],
-                "seconds": message.get("seconds"),
-            }
-        )

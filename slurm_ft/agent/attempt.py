@@ -31,8 +31,6 @@ from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet
 
 URGENT_PACKETS = ("waits", "can_save", "paused")
 """Packets whose news travels in heartbeats, and must not wait for the next regular one."""
-QUESTIONS = ("confirm", "sync_failed", "final_save")
-"""Packets for the controller, which a rank repeats until it has a reply."""
 
 
 class Attempt:
@@ -83,10 +81,10 @@ class Attempt:
         self.positions = PositionReport(number, socket, spec.policy.agent_timeout)
         self.startup: StartupWatch | None = None
         self.unreported_exits = 0
-        self._has_succeeded = False  # on this node
+        self._has_succeeded = False  # whether the last rank of this node has exited with code 0
         self._link_down_until = -math.inf
         self._serves_mesh = is_mesh_worker(spec.replica.command)  # until its client closes the mesh
-        self._waiting_for_calls: set[int] = set()
+        self._waiting_for_calls: set[int] = set()  # the workers of a mesh that are outside of `as_rank`
         self._worker_loop = WorkerLoopWatch(spec.policy)
         self.finishing = FinishWatch(socket, ranks, sends_heartbeats=self._serves_mesh)
         self.set_ranks_per_host(spec.replica.ranks_per_host)
@@ -105,14 +103,18 @@ class Attempt:
         """Whether all ranks are workers of a mesh that are outside of `as_rank`, and could take a call."""
         if not self._have_all_left_training:
             return False
-        stats = map(procfs.live_stat, self._ranks().pids.values())
-        return not any(stat.is_stopped for stat in stats if stat)
+        for pid in self._ranks().pids.values():
+            stat = procfs.live_stat(pid)
+            if stat is not None and stat.is_stopped:
+                return False
+        return True
 
     @property
     def _have_all_left_training(self) -> bool:
         return len(self._waiting_for_calls) == len(self._local_ranks)
 
     def request_checkpoint(self, id: str) -> None:
+        """Asks the running ranks to save. `id` identifies the controller's request."""
         self.checkpoints.request(id, self._ranks().numbers, self.needs_snapshot, is_armed=self.jit.state == "armed")
 
     async def store_before_stop(self, to_storage: bool, run_ends: bool) -> None:
@@ -135,52 +137,70 @@ class Attempt:
 
     def on_packet(self, rank: int, packet: Packet) -> None:
         """Routes a rank's packet (wire/rank_packets.py) to the part of the attempt that handles it."""
-        kind = packet.get("type")
         self.pauses.observe(rank, packet)
         self._wrapped.observe(rank, packet)
-        if kind == "checkpoint":
-            self.checkpoints.on_checkpoint(rank, cast(rank_packets.Checkpoint, packet))
-        elif kind == "storage":
-            self.checkpoints.busy_since[rank] = time.monotonic() if packet["busy"] else None
-        elif kind == "can_save":
-            self.checkpoints.on_can_save(rank, cast(rank_packets.CanSave, packet))
-        elif kind == "defers_signal":
-            self.checkpoints.may_defer.add(rank)
-        elif kind == "jit":
-            self.jit.handle_packet(rank, packet)
-        elif kind == "protection":
-            self.protection.handle_packet(rank, packet)
-        elif kind == "paused":  # a move must not interrupt a checkpoint in the background
-            self.checkpoints.announce(after=0.0)
-        elif kind == "refused":
-            self.aggregator.flush(last=True)
-            self._link.report(self.exits.refusal(rank, self.first_rank, str(packet.get("what"))))
-        elif kind == "rehearsal":
-            self.aggregator.flush(last=True)
-            self._link.report(self.exits.rehearsal(rank, self.first_rank, str(packet.get("why"))))
-        elif kind == "mesh_worker":
-            self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
-        elif kind == "mesh_request":
-            self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
-        elif kind == "worker_loop":
-            self._worker_loop.on_packet(cast(rank_packets.WorkerLoop, packet), time.monotonic())
-        elif kind == "resume_arguments":
-            self.exits.resume_arguments[rank] = str(packet.get("text"))
-        elif kind == "flight_records":
-            self._on_flight_records(rank, cast(rank_packets.FlightRecords, packet))
-        elif kind == "crashed":
-            self._ranks().crashed(rank, packet["code"], packet["m"])
-        elif kind in QUESTIONS:
-            self._link.outbox.flush()  # the controller must know of the commits before it
-            self._link.send(cast(AgentMessage, {**packet, "attempt": self.number}))
-        else:
-            self.aggregator.handle_packet(rank, packet)
-        if kind == "member":
-            self.finishing.sends_heartbeats = True
-        if kind == "member" and self._link_down_until > time.monotonic():
-            self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
+        kind = packet.get("type")
+        match kind:
+            # Checkpoints
+            case "checkpoint":
+                self.checkpoints.on_checkpoint(rank, cast(rank_packets.Checkpoint, packet))
+            case "storage":
+                self.checkpoints.on_storage(rank, packet["busy"])
+            case "can_save":
+                self.checkpoints.on_can_save(rank, cast(rank_packets.CanSave, packet))
+            case "defers_signal":
+                self.checkpoints.may_defer.add(rank)
+            case "jit":
+                self.jit.handle_packet(rank, packet)
+            case "protection":
+                self.protection.handle_packet(rank, packet)
+            case "paused":  # a move must not interrupt a checkpoint in the background
+                self.checkpoints.announce(after=0.0)
+
+            # Failures
+            case "refused":
+                self.aggregator.flush(last=True)
+                self._link.report(self.exits.refusal(rank, self.first_rank, str(packet.get("what"))))
+            case "rehearsal":
+                self.aggregator.flush(last=True)
+                self._link.report(self.exits.rehearsal(rank, self.first_rank, str(packet.get("why"))))
+            case "resume_arguments":
+                self.exits.resume_arguments[rank] = str(packet.get("text"))
+            case "flight_records":
+                self._on_flight_records(rank, cast(rank_packets.FlightRecords, packet))
+            case "crashed":
+                self._ranks().crashed(rank, packet["code"], packet["m"])
+
+            # Meshes
+            case "mesh_worker":
+                self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
+            case "mesh_request":
+                self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
+            case "worker_loop":
+                self._worker_loop.on_packet(cast(rank_packets.WorkerLoop, packet), time.monotonic())
+
+            # Training
+            case "confirm" | "sync_failed" | "final_save":
+                self._forward_question(packet)
+            case "member":
+                self._on_member(rank, packet)
+            case _:
+                self.aggregator.handle_packet(rank, packet)
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
+
+    def _forward_question(self, packet: Packet) -> None:
+        """Sends a rank's question to the controller, once. The rank repeats it until it has a reply."""
+        self._link.outbox.flush()  # the controller must know of the commits before it
+        self._link.send(cast(AgentMessage, {**packet, "attempt": self.number}))
+
+    def _on_member(self, rank: int, packet: Packet) -> None:
+        """Handles the news that a rank has created its torchft Manager."""
+        self.aggregator.handle_packet(rank, packet)
+        self.finishing.sends_heartbeats = True
+        link_down_for = self._link_down_until - time.monotonic()
+        if link_down_for > 0:
+            self._socket.send(rank, {"type": "link", "seconds": link_down_for})
 
     def _on_flight_records(self, rank: int, packet: rank_packets.FlightRecords) -> None:
         self.positions.on_records(rank, packet)
@@ -256,20 +276,24 @@ class Attempt:
         self._link.report(report)
 
     def _report_frozen_worker_loop(self) -> None:
+        """Reports a hang if the rank runs a Monarch worker loop that has stopped responding."""
         now = time.monotonic()
-        if (silence := self._worker_loop.check(now)) and self._ranks().numbers:
-            report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now - silence), self.first_rank)
-            report["what"] = f"hang: its worker loop has been frozen for {silence:.0f} s"
-            report["hung"] = True
-            self._link.report(report)
+        silence = self._worker_loop.check(now)
+        if silence is None or not self._ranks().numbers:
+            return
+        report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now - silence), self.first_rank)
+        report["what"] = f"hang: its worker loop has been frozen for {silence:.0f} s"
+        report["hung"] = True
+        self._link.report(report)
 
     def add_status(self, heartbeat: Heartbeat) -> None:
         """Adds the attempt's fields to a heartbeat. First reports a frozen Monarch worker loop as a hang."""
         self._report_frozen_worker_loop()
         if savers := self.checkpoints.savers:
             heartbeat["saver"] = savers[min(savers)]
-        if since := min(filter(None, self.checkpoints.busy_since.values()), default=None):
-            heartbeat["storage_wait"] = time.monotonic() - since
+        storage_wait = self.checkpoints.storage_wait()
+        if storage_wait is not None:
+            heartbeat["storage_wait"] = storage_wait
         if jit := self.jit.state:
             heartbeat["jit"] = jit
         if self.protection.descriptions:

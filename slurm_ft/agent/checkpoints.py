@@ -65,12 +65,12 @@ class NodeCheckpoints:
     report: Callable[[Report], None]
     savers: dict[int, SaverDefaults] = field(default_factory=dict)
     """The ranks that accept checkpoint requests, with the program's defaults for periodic checkpoints."""
-    busy_since: dict[int, float | None] = field(default_factory=dict)
-    """The monotonic time since which each rank has waited for the storage without progress."""
     may_defer: set[int] = field(default_factory=set)
     """The ranks that can take the save signal after their just-in-time checkpoint."""
     deferred: set[int] = field(default_factory=set)
     """Those for which the latest request has deferred it."""
+    _busy_since: dict[int, float | None] = field(default_factory=dict)
+    """The monotonic time since which each rank has waited for the storage without progress."""
     _writes: dict[str, _Write] = field(default_factory=dict)  # by ID, the oldest first
     _request: str = ""  # the ID of the latest request that the run has waited for
     _replies: list[Report] = field(default_factory=list)
@@ -149,6 +149,16 @@ class NodeCheckpoints:
 
     def on_can_save(self, rank: int, packet: rank_packets.CanSave) -> None:
         self.savers[rank] = {"every": packet["every"], "keep": packet["keep"]}
+
+    def on_storage(self, rank: int, is_busy: bool) -> None:
+        self._busy_since[rank] = time.monotonic() if is_busy else None
+
+    def storage_wait(self) -> float | None:
+        """Returns the longest time for which a rank has been waiting for the storage, or None if no rank is."""
+        starts = [since for since in self._busy_since.values() if since]
+        if not starts:
+            return None
+        return time.monotonic() - min(starts)
 
     def on_checkpoint(self, rank: int, packet: rank_packets.Checkpoint) -> None:
         write = self._writes.setdefault(packet["id"], _Write(packet))

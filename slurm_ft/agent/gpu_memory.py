@@ -46,17 +46,18 @@ class GpuMemory:
         """A broken driver blocks its readers."""
         return IOThread("gpus")
 
-    async def wait(self, follows_ranks: bool = True) -> str:
-        """Returns a warning if the memory is still in use at the timeout, and otherwise ''.
+    async def wait(self, follows_ranks: bool = True) -> str | None:
+        """Waits for the release. Returns a warning if the memory is still in use at the timeout.
 
         Without `follows_ranks`, the run has not used the GPUs yet, so what remains in use is somebody else's.
         """
         if not self._bus_ids:
-            return ""
+            return None
         self._excess = {}
+        may_stay = self._others_hold_some or not follows_ranks
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._poll(may_stay=self._others_hold_some or not follows_ranks), GPU_RELEASE_TIMEOUT)
-            return ""
+            await wait_for(self._poll(may_stay), GPU_RELEASE_TIMEOUT)
+            return None
         self._expect_to_stay({bus_id: size for bus_id, size in self._excess.items() if size <= MAX_RESERVE})
         held = ", ".join(f"{size / (1 << 30):.1f} GiB of GPU {bus_id}" for bus_id, size in self._excess.items())
         return f"after {GPU_RELEASE_TIMEOUT:g} s, the driver has not released {held or 'the memory of the GPUs'}"

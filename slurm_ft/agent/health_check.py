@@ -27,4 +27,6 @@ async def find_problem(spec: RunSpec, host: str, recovering: bool) -> str | None
         environ[env.HURRY] = "1"
     argv = check_argv(command)
     reason = await check_host(argv, environ, timeout, True, extra_timeout)
-    return await confirm_timeout(reason, argv, environ, timeout + extra_timeout + health_check_extension(spec.policy))
+    second_timeout = timeout + extra_timeout + health_check_extension(spec.policy)
+    reason = await confirm_timeout(reason, argv, environ, second_timeout)
+    return reason or None

@@ -52,10 +52,10 @@ class LighthouseProxy:
         self.fenced = False
         self.is_muted = False
 
-    async def start(self) -> str:
-        """Starts listening. Returns the URL for the ranks, or '' if the run has no Lighthouse."""
+    async def start(self) -> str | None:
+        """Starts listening. Returns the URL for the ranks, or None if the run has no Lighthouse."""
         if not retry(refreshed(self._address_file).exists):
-            return ""
+            return None
         self._last_address = retry(self._read_address).strip()
         self._server = await asyncio.start_server(self._forward, "127.0.0.1", 0)
         return f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"

@@ -10,7 +10,7 @@ MIN_CHECKS = 3
 
 
 class WorkerLoopWatch:
-    """Does nothing until the rank has reported a worker loop. `now` is monotonic time."""
+    """Times the signs of life of a worker loop, once the rank has reported one. `now` is monotonic time."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -21,11 +21,11 @@ class WorkerLoopWatch:
         self._heard_at = now if packet["runs"] else None
         self._late_checks = 0
 
-    def check(self, now: float) -> float:
-        """Returns the seconds of silence once they prove a failure, and 0 otherwise. Call it at each heartbeat."""
+    def check(self, now: float) -> float | None:
+        """Returns the seconds of silence once they prove a failure, and else None. Call it at each heartbeat."""
         if self._heard_at is None or self._policy.hang_after <= 0:
-            return 0.0
+            return None
         silence = now - self._heard_at
         if silence > self._policy.agent_timeout:
             self._late_checks += 1
-        return silence if self._late_checks == MIN_CHECKS else 0.0
+        return silence if self._late_checks == MIN_CHECKS else None

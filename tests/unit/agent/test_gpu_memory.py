@@ -73,14 +73,14 @@ def node(request, tmp_path: Path, monkeypatch):
 @pytest.mark.parametrize("holders", [{}, {EXITED: 100}], ids=["unlisted", "listed"])
 def test_restart_waits_for_the_memory_of_an_exited_rank(node, holders):
     node.holders = holders
-    assert node.wait(GpuMemory([OWN], False, node.root), 100, 100, 100, 40, 0.3) == ("", 5)
+    assert node.wait(GpuMemory([OWN], False, node.root), 100, 100, 100, 40, 0.3) == (None, 5)
 
 
 def test_running_process_on_the_same_gpu_delays_nothing(node):
     node.holders = {os.getpid(): 60}
     memory = GpuMemory([OWN], False, node.root)
-    assert node.wait(memory, 60.7) == ("", 1)
-    assert node.wait(memory, 100, 100, 60.7) == ("", 3)
+    assert node.wait(memory, 60.7) == (None, 1)
+    assert node.wait(memory, 100, 100, 60.7) == (None, 3)
 
 
 @pytest.mark.parametrize("keeper", [True, False])
@@ -90,7 +90,7 @@ def test_memory_that_stays_delays_only_the_first_wait(node, monkeypatch, keeper)
     memory = GpuMemory([OWN], keeper, node.root)
     warning, samples = node.wait(memory, 100, 70, 30, follows_ranks=keeper)
     assert not warning and samples > 3
-    assert node.wait(memory, 100, 70, 30) == ("", 3)
+    assert node.wait(memory, 100, 70, 30) == (None, 3)
 
 
 def time_out(node, memory, usage):
@@ -113,7 +113,7 @@ def test_wait_is_bounded_and_names_the_gpu(node):
     memory = GpuMemory([OWN], False, node.root)
     warning = time_out(node, memory, 100)
     assert warning == f"after 0.5 s, the driver has not released 100.0 GiB of GPU {OWN}"
-    assert node.wait(memory, 100, 0) == ("", 2)  # that much is not there to stay
+    assert node.wait(memory, 100, 0) == (None, 2)  # that much is not there to stay
 
 
 def test_little_memory_that_outlasts_the_timeout_delays_no_later_restart(node):
@@ -121,7 +121,7 @@ def test_little_memory_that_outlasts_the_timeout_delays_no_later_restart(node):
     memory = GpuMemory([OWN], False, node.root)
     warning = time_out(node, memory, 1.5)
     assert "1.5 GiB" in warning
-    assert node.wait(memory, 100, 1.5, 0) == ("", 2)
+    assert node.wait(memory, 100, 1.5, 0) == (None, 2)
 
 
 @pytest.mark.parametrize(("bus_ids", "state"), [([OWN], State.CLEARING), ([], State.ENDING)])

@@ -239,7 +239,7 @@ def test_killed_rank_leaves_no_upstream_connection(tmp_path: Path) -> None:
 def test_address_is_empty_without_a_lighthouse(tmp_path: Path) -> None:
     async def scenario() -> None:
         proxy = LighthouseProxy(tmp_path / "none")
-        assert await proxy.start() == ""
+        assert await proxy.start() is None
         await proxy.close()
 
     run(scenario())

@@ -77,10 +77,12 @@ def patch_torchrun(api: ModuleType, start: Start) -> None:
 
         @wrap("torchrun", api, "launch_agent")
         def launch_agent(original: Any, config: Any, entrypoint: Any, args: Any, *more: Any, **named: Any) -> Any:
-            run_path = getattr(entrypoint, "__name__", "") == "run_script_path"
-            if not _enabled() or not (run_path or isinstance(entrypoint, str)):
+            runs_path = getattr(entrypoint, "__name__", "") == "run_script_path"  # torchrun's --run-path
+            runs_program = runs_path or isinstance(entrypoint, str)  # and not a function
+            if not _enabled() or not runs_program:
                 return original(config, entrypoint, args, *more, **named)
-            argv = [sys.executable if run_path else entrypoint, *map(str, args)]
+            executable = sys.executable if runs_path else entrypoint
+            argv = [executable, *map(str, args)]
             name = "torchrun" if _accelerate_ignored is None else "accelerate"
             nodes = (config.min_nodes, config.max_nodes)
             ignored = _torchrun_ignored(config)
@@ -89,21 +91,28 @@ def patch_torchrun(api: ModuleType, start: Start) -> None:
 
 
 def _torchrun_ignored(config: Any) -> list[str]:
-    """Compares with the defaults, so that the options of a newer torch are named too."""
-    logs = getattr(config, "logs_specs", None)
+    """Returns the given options that have no effect. It compares with the defaults, to cover a newer torch too."""
     defaults = {**vars(type(config)(1, 1, 1)), "max_restarts": 0}
     changed = [name for name, value in vars(config).items() if value and value != defaults.get(name)]
     changed = [name for name in changed if name not in TORCHRUN_HANDLED]
-    changed += [name for name in ("redirects", "tee", "local_ranks_filter") if getattr(logs, f"_{name}", None)]
-    if logs is not None and type(logs).__name__ != "DefaultLogsSpecs":
-        changed.append("logs_specs")
-    elif logs is not None and not os.path.basename(logs.root_log_dir).startswith("torchelastic_"):
-        changed.append("log_dir")
+    logs = getattr(config, "logs_specs", None)
+    if logs is not None:
+        changed += _changed_log_options(logs)
     named = [f"--{name.replace('_', '-')} ({TORCHRUN_REASONS.get(name, UNSUPPORTED)})" for name in changed]
     return [*named, *(_accelerate_ignored or ())]
 
 
+def _changed_log_options(logs: Any) -> list[str]:
+    changed = [name for name in ("redirects", "tee", "local_ranks_filter") if getattr(logs, f"_{name}", None)]
+    if type(logs).__name__ != "DefaultLogsSpecs":
+        changed.append("logs_specs")
+    elif not os.path.basename(logs.root_log_dir).startswith("torchelastic_"):
+        changed.append("log_dir")
+    return changed
+
+
 def _torchrun_worker(config: Any, argv: Sequence[str], environment: dict[str, str]) -> LaunchedProcess:
+    """Returns the process that torchrun would start as the rank that `environment` describes."""
     local_rank = int(environment["LOCAL_RANK"])
     environment["ROLE_NAME"] = config.role
     environment.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
@@ -141,34 +150,48 @@ def patch_accelerate(utils: ModuleType, start: Start) -> None:
         @wrap("accelerate", utils, "prepare_deepspeed_cmd_env")
         def deepspeed(original: Any, args: Any) -> Any:
             if _enabled():
-                filters = ("deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
-                _skip_rendezvous(args, [f"--{name} ({NODES})" for name in filters if getattr(args, name, None)])
-                if args.num_machines > 1 and args.deepspeed_multinode_launcher == "nossh":
-                    args.training_script_args = ["--local_rank=${local_rank}", *args.training_script_args]
-                elif args.num_machines > 1 and args.deepspeed_multinode_launcher != "standard":
-                    os.environ.update({**_deepspeed_env_files(), **os.environ})
-                args.deepspeed_multinode_launcher = "standard"  # torchrun instead of pdsh or MPI
+                _run_deepspeed_with_torchrun(args)
             return original(args)
 
         @wrap("accelerate", utils, "prepare_simple_launcher_cmd_env")
         def simple(original: Any, args: Any) -> Any:
             if not _enabled():
                 return original(args)
-            _skip_rendezvous(args)
-            mpi = getattr(args, "mpirun_hostfile", None)
-            args.mpirun_hostfile = None
-            argv, variables = original(args)
-            os.environ.update(variables)
-
-            def worker(environment: dict[str, str]) -> LaunchedProcess:
-                if environment["WORLD_SIZE"] == "1":
-                    del environment["LOCAL_RANK"]  # accelerate would switch to a distributed mode
-                return LaunchedProcess(argv, environment)
-
-            processes = max(1, (args.num_processes or 1) // args.num_machines) if mpi else 1
-            ignored = ["--mpirun_hostfile (ranks get torchrun's variables instead of MPI's)"] if mpi else []
-            start(Launch("accelerate", processes, (args.num_machines, args.num_machines), worker, ignored))
+            start(_simple_launch(original, args))
             sys.exit(0)
+
+
+def _run_deepspeed_with_torchrun(args: Any) -> None:
+    """Changes accelerate's arguments so that it calls torchrun, and imitates the launcher that they had asked for."""
+    filters = ("deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
+    _skip_rendezvous(args, [f"--{name} ({NODES})" for name in filters if getattr(args, name, None)])
+    if args.num_machines > 1:
+        if args.deepspeed_multinode_launcher == "nossh":
+            args.training_script_args = ["--local_rank=${local_rank}", *args.training_script_args]
+        elif args.deepspeed_multinode_launcher != "standard":
+            os.environ.update({**_deepspeed_env_files(), **os.environ})
+    args.deepspeed_multinode_launcher = "standard"  # torchrun instead of pdsh or MPI
+
+
+def _simple_launch(prepare: Callable[[Any], Any], args: Any) -> Launch:
+    """Returns the launch of a single process, or of mpirun. `prepare` is accelerate's function for those cases."""
+    _skip_rendezvous(args)
+    uses_mpi = bool(getattr(args, "mpirun_hostfile", None))
+    args.mpirun_hostfile = None
+    argv, variables = prepare(args)
+    os.environ.update(variables)
+
+    def worker(environment: dict[str, str]) -> LaunchedProcess:
+        if environment["WORLD_SIZE"] == "1":
+            del environment["LOCAL_RANK"]  # accelerate would switch to a distributed mode
+        return LaunchedProcess(argv, environment)
+
+    nodes = (args.num_machines, args.num_machines)
+    if not uses_mpi:
+        return Launch("accelerate", 1, nodes, worker, ignored=[])
+    processes = max(1, (args.num_processes or 1) // args.num_machines)
+    ignored = ["--mpirun_hostfile (ranks get torchrun's variables instead of MPI's)"]
+    return Launch("accelerate", processes, nodes, worker, ignored)
 
 
 def _skip_rendezvous(args: Any, ignored: Sequence[str] = ()) -> None:
@@ -200,7 +223,9 @@ def patch_deepspeed(runner: ModuleType, start: Start) -> None:
 
         @wrap("deepspeed", runner, "main")
         def main(original: Any, args: Any = None) -> Any:
-            return start(_deepspeed_launch(runner, runner.parse_args(args))) if _enabled() else original(args)
+            if not _enabled():
+                return original(args)
+            return start(_deepspeed_launch(runner, runner.parse_args(args)))
 
 
 def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
@@ -208,11 +233,13 @@ def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
         sys.exit("slurm-ft cannot run `deepspeed --autotuning`, which starts jobs itself: tune without slurm-ft first")
     accelerator = importlib.import_module("deepspeed.accelerator").get_accelerator()
     nodes, devices = _deepspeed_resources(runner, args, accelerator)
-    remote = (nodes > 1 or args.force_multi) and not getattr(args, "no_ssh", False)
-    if remote:
+    is_multinode = nodes > 1 or args.force_multi
+    is_remote = is_multinode and not getattr(args, "no_ssh", False)
+    if is_remote:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getcwd(), os.environ.get("PYTHONPATH")]))
         os.environ.update(_deepspeed_env_files())
-    direct = remote and args.launcher.lower() != "pdsh"  # srun or mpirun would start the script, without --local_rank
+    # srun or mpirun would start the script directly, without --local_rank.
+    is_direct = is_remote and args.launcher.lower() != "pdsh"
 
     def worker(environment: dict[str, str]) -> LaunchedProcess:
         local_rank = int(environment["LOCAL_RANK"])
@@ -220,27 +247,44 @@ def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
         node = environment["GROUP_RANK"]
         node_count = environment["GROUP_WORLD_SIZE"]
         environment.update(CROSS_RANK=node, CROSS_SIZE=node_count, LOCAL_SIZE=str(count))
-        if not direct and count == len(devices):
+        if not is_direct and count == len(devices):
             environment.update(dict.fromkeys(_mask_variables(accelerator), ",".join(map(str, devices))))
         prefix = ()
         if getattr(args, "bind_cores_to_rank", False):
             numactl = importlib.import_module("deepspeed.utils").get_numactl_cmd
             cores, prefix = numactl(args.bind_core_list, count, local_rank)
             environment["OMP_NUM_THREADS"] = str(cores)
-        python = [] if args.no_python else [sys.executable, "-u", *(["-m"] if args.module else [])]
-        rank_argument = [] if args.no_local_rank or direct else [f"--local_rank={local_rank}"]
-        return LaunchedProcess([*python, args.user_script, *rank_argument, *args.user_args], environment, prefix)
+        argv = [*_deepspeed_interpreter(args), args.user_script]
+        if not args.no_local_rank and not is_direct:
+            argv.append(f"--local_rank={local_rank}")
+        return LaunchedProcess([*argv, *args.user_args], environment, prefix)
 
+    return Launch("deepspeed", len(devices), (nodes, nodes), worker, _deepspeed_ignored(runner, args))
+
+
+def _deepspeed_interpreter(args: Any) -> list[str]:
+    if args.no_python:
+        return []
+    if args.module:
+        return [sys.executable, "-u", "-m"]
+    return [sys.executable, "-u"]
+
+
+def _deepspeed_ignored(runner: ModuleType, args: Any) -> list[str]:
+    """Returns the given options that have no effect."""
     defaults = vars(runner.parse_args([args.user_script]))
     changed = [name for name, value in vars(args).items() if value != defaults[name] and name not in DEEPSPEED_HANDLED]
     ignored = [f"--{name} ({DEEPSPEED_REASONS.get(name, UNSUPPORTED)})" for name in changed]
     if os.path.isfile(args.hostfile):
         ignored += [f"the node names in --{name} ({NODES})" for name in ("include", "exclude") if getattr(args, name)]
-    return Launch("deepspeed", len(devices), (nodes, nodes), worker, ignored)
+    return ignored
 
 
 def _mask_variables(accelerator: Any) -> list[str]:
-    return list(getattr(accelerator, "visible_devices_envs", lambda: ["CUDA_VISIBLE_DEVICES"])())
+    """Returns the variables that select the visible devices."""
+    if hasattr(accelerator, "visible_devices_envs"):
+        return list(accelerator.visible_devices_envs())
+    return ["CUDA_VISIBLE_DEVICES"]
 
 
 def _deepspeed_resources(runner: ModuleType, args: Any, accelerator: Any) -> tuple[int, Sequence[object]]:
@@ -248,7 +292,8 @@ def _deepspeed_resources(runner: ModuleType, args: Any, accelerator: Any) -> tup
     slots = runner.fetch_hostfile(args.hostfile)
     if not slots:
         mask = os.environ.get(_mask_variables(accelerator)[0], "")
-        if mask and not (args.include or args.exclude or args.num_gpus > 0):
+        selects_devices = args.include or args.exclude or args.num_gpus > 0
+        if mask and not selects_devices:
             return max(1, args.num_nodes), mask.split(",")
         os.environ.pop(_mask_variables(accelerator)[0], None)  # the options select among all devices
         slots = {"localhost": accelerator.device_count()}
@@ -266,9 +311,11 @@ def _deepspeed_env_files() -> dict[str, str]:
     variables = {}
     for directory in (os.path.expanduser("~"), os.curdir):
         path = os.path.join(directory, os.environ.get("DS_ENV_FILE", ".deepspeed_env"))
-        if os.path.isfile(path):
-            with open(path, encoding="utf-8") as file:
-                for name, equals, value in (line.partition("=") for line in file):
-                    if equals and name.strip().isidentifier():
-                        variables[name.strip()] = os.path.expandvars(value.strip().strip("\"'"))
+        if not os.path.isfile(path):
+            continue
+        with open(path, encoding="utf-8") as file:
+            for line in file:
+                name, equals, value = line.partition("=")
+                if equals and name.strip().isidentifier():
+                    variables[name.strip()] = os.path.expandvars(value.strip().strip("\"'"))
     return variables

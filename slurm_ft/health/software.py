@@ -50,7 +50,8 @@ def run_warnings(spec: RunSpec) -> list[str]:
         return []
     if program == "titan":
         is_named_by_check = {"torchtitan"} if newer_titan() else set()  # submit/titan_check.py
-        return [untested_warning(each, find_version(each)) for each in AT_RISK if each not in is_named_by_check]
+        warnings = [untested_warning(each, find_version(each)) for each in AT_RISK if each not in is_named_by_check]
+        return [warning for warning in warnings if warning]
     if is_python(program) and Path(shutil.which(program) or "").parent == Path(sys.executable).parent:
         return version_warnings(("torch", "torchft") if spec.replicas > 1 else ("torch",))
     return []

@@ -24,10 +24,9 @@ def accelerate_epoch(loader: Any) -> int | None:
 def is_indexed(loader: Any) -> bool:
     """Returns whether each batch of the loader is one item of its batch sampler."""
     inner = unwrap(loader)
-    if (
-        type(loader).__name__ == "DataLoaderDispatcher"
-        or getattr(type(inner), "__iter__", None) is not DataLoader.__iter__
-    ):
+    is_dispatcher = type(loader).__name__ == "DataLoaderDispatcher"
+    has_own_iteration = getattr(type(inner), "__iter__", None) is not DataLoader.__iter__
+    if is_dispatcher or has_own_iteration:
         return False
     return inner.batch_sampler is not None and not isinstance(inner.dataset, IterableDataset)
 
@@ -56,16 +55,16 @@ def _is_lightning_wrapper(sampler: Any) -> bool:
 
 @contextlib.contextmanager
 def fixed_order(loaders: Sequence[Any], draw: Callable[[], Any]) -> Iterator[None]:
-    """Lightning's sampler wrapper draws a new order for each iterator, and a loader's state does not include it. Within
-    this context, it keeps the order that `draw()` has drawn."""
+    """Makes Lightning's sampler wrapper keep the order that `draw()` has drawn, within this context.
+
+    It would draw a new order for each iterator, and a loader's state does not include that.
+    """
     samplers = list(filter(_is_lightning_wrapper, _with_samplers(loaders)))
-    if samplers:
-        draw()
-    with (
-        wrapped("lightning", type(samplers[0].dataset), "reset", lambda *_: None)
-        if samplers
-        else contextlib.nullcontext()
-    ):
+    if not samplers:
+        yield
+        return
+    draw()
+    with wrapped("lightning", type(samplers[0].dataset), "reset", lambda *_: None):
         yield
 
 
@@ -95,5 +94,6 @@ def _with_samplers(owners: Sequence[Any]) -> Iterator[Any]:
     for owner in owners:
         yield owner
         nested = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
-        nested.append(owner.dataset._sampler if _is_lightning_wrapper(owner) else None)
+        if _is_lightning_wrapper(owner):
+            nested.append(owner.dataset._sampler)
         yield from _with_samplers([inner for inner in nested if inner is not None and inner is not owner])

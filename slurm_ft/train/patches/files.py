@@ -40,7 +40,8 @@ class _Open:
 
     def __call__(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         is_read = isinstance(mode, str) and not set(mode) & set("wax+")
-        if not is_read or not (other := self._substitute(file)):
+        other = self._substitute(file) if is_read else None
+        if not other:
             return self._original(file, mode, *args, **kwargs)
         kwargs["opener"] = lambda _, flags: os.open(other, flags)
         with self._unobserved():
@@ -70,7 +71,9 @@ def show_deleted(substitute: Substitute) -> None:
 
     def call(original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
         is_missing = isinstance(path, (str, os.PathLike)) and not access(path, os.F_OK)
-        return original((is_missing and substitute(path)) or path, *args, **kwargs)
+        if is_missing:
+            path = substitute(path) or path
+        return original(path, *args, **kwargs)
 
     never_compile(call)
     access = os.access

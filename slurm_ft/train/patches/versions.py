@@ -81,11 +81,15 @@ def describe_supported(package: str) -> str:
     return f"{versions[0]} to {versions[-1]}" if len(versions) > 2 else " and ".join(versions)
 
 
-def untested_warning(package: str, version: str | None) -> str:
-    """Returns the warning for this version of `package`, or "" if it is supported or None."""
-    patterns = (rf"{re.escape(prefix)}(\.\d+)*(\.post\d+)?(\+.*)?" for prefix in SUPPORTED_VERSIONS[package])
-    if version is None or re.fullmatch("|".join(patterns), version):
-        return ""
+def _is_supported(package: str, version: str) -> bool:
+    patch_and_build = r"(\.\d+)*(\.post\d+)?(\+.*)?"
+    return any(re.fullmatch(re.escape(prefix) + patch_and_build, version) for prefix in SUPPORTED_VERSIONS[package])
+
+
+def untested_warning(package: str, version: str | None) -> str | None:
+    """Returns the warning for this version of `package`, or None if it is supported or not installed."""
+    if version is None or _is_supported(package, version):
+        return None
     if package == "torch" and is_old_torch(version):
         return f"torch version {version} is older than {SUPPORTED_VERSIONS[package][0]}: {OLD_TORCH_LIMITS}"
     risk = f": {AT_RISK[package]}" if package in AT_RISK else ""
@@ -100,10 +104,12 @@ def has_old_torch() -> bool:
 
 
 def is_old_torch(version: str | None) -> bool:
-    return (_series(version) or OLDEST_TORCH) < OLDEST_TORCH
+    series = _series(version)
+    return series is not None and series < OLDEST_TORCH
 
 
 def _series(version: str | None) -> tuple[int, int] | None:
+    """Returns the major and the minor number of a version."""
     match = re.match(r"(\d+)\.(\d+)", version or "")
     return (int(match[1]), int(match[2])) if match else None
 
@@ -113,30 +119,43 @@ def _release(version: str | None) -> tuple[int, ...]:
     return tuple(map(int, match[0].split("."))) if match else ()
 
 
-def _describe_newer_titan(version: str | None) -> str:
+def _describe_newer_titan(version: str | None) -> str | None:
     if _release(version) <= _release(SUPPORTED_VERSIONS["torchtitan"][-1]):
-        return ""
+        return None
     return f"torchtitan {version} is newer than the supported versions ({describe_supported('torchtitan')})"
 
 
-def newer_titan() -> str:
-    """Says that the installed torchtitan is newer than all supported ones, or returns ""."""
+def newer_titan() -> str | None:
+    """Returns a message if the installed torchtitan is newer than all supported ones."""
     return _describe_newer_titan(find_version("torchtitan"))
+
+
+def _torch_needed_by(titan: str | None) -> tuple[int, int] | None:
+    """Returns the oldest torch on which a version of torchtitan runs, or None if that is unknown."""
+    series = _series(titan)
+    return None if series is None else MIN_TORCH_FOR_TITAN.get(series)
 
 
 def tested_titan_hint() -> str:
     """Names the newest supported torchtitan that runs on the installed torch."""
     torch = _series(find_version("torch"))
     tested = SUPPORTED_VERSIONS["torchtitan"]
-    fitting = [each for each in tested if torch is None or torch >= MIN_TORCH_FOR_TITAN[_series(each) or (0, 0)]]
-    return f"to use a tested one, run `pip install torchtitan=={(fitting or tested)[-1]}`"
+    choice = tested[-1]  # if none fits
+    for titan in tested:
+        needed = _torch_needed_by(titan)
+        if torch is None or needed is None or torch >= needed:
+            choice = titan
+    return f"to use a tested one, run `pip install torchtitan=={choice}`"
 
 
-def _raising_package(failure: Exception) -> str:
+def _raising_package(failure: Exception) -> str | None:
     """Returns the innermost package of the traceback, apart from the standard library."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(failure.__traceback__)]
-    packages = [module.partition(".")[0] for module in modules]
-    return next((each for each in reversed(packages) if each not in sys.stdlib_module_names), "")
+    for module in reversed(modules):
+        package = module.partition(".")[0]
+        if package not in sys.stdlib_module_names:
+            return package
+    return None
 
 
 @contextlib.contextmanager
@@ -157,7 +176,7 @@ def titan_conflict() -> tuple[str, str] | None:
     torch = find_version("torch")
     titan = find_version("torchtitan")
     series = _series(torch)
-    needed = MIN_TORCH_FOR_TITAN.get(_series(titan) or (0, 0))
+    needed = _torch_needed_by(titan)
     if series is None or needed is None or series >= needed:
         return None
     fitting = [f"{major}.{minor}" for (major, minor), oldest in MIN_TORCH_FOR_TITAN.items() if series >= oldest]

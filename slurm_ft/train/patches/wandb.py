@@ -31,14 +31,7 @@ def patch_init(wandb: Any, assigned_id: Callable[[], str], claim: Callable[[Any]
     @wrap("wandb_runs", wandb, "init")
     def init(original: Any, *args: Any, **kwargs: Any) -> Any:
         with applying("wandb_runs"):
-            is_branch = kwargs.get("resume_from") or kwargs.get("fork_from")
-            given = kwargs.get("settings")
-            id_in_settings = given.get("run_id") if isinstance(given, dict) else getattr(given, "run_id", None)
-            if assigned_id() and is_branch:  # W&B rejects these arguments together with `resume`
-                settings = wandb.setup().settings
-                settings.run_id = settings.resume = None
-            elif assigned_id() and not (kwargs.get("id") or id_in_settings):
-                kwargs["id"] = claim([kwargs.get(name) for name in DESCRIBING])
+            _choose_id(wandb, kwargs, assigned_id, claim)
         run = original(*args, **kwargs)
         with applying("wandb_runs"):
             if run.id not in started:
@@ -48,11 +41,35 @@ def patch_init(wandb: Any, assigned_id: Callable[[], str], claim: Callable[[Any]
         return run
 
 
+def _choose_id(wandb: Any, kwargs: dict[str, Any], assigned_id: Callable[[], str], claim: Callable[[Any], str]) -> None:
+    """Adjusts a call of wandb.init() with these arguments, if slurm-ft has assigned an ID."""
+    if not assigned_id():
+        return
+    if kwargs.get("resume_from") or kwargs.get("fork_from"):  # W&B rejects these arguments together with `resume`
+        settings = wandb.setup().settings
+        settings.run_id = settings.resume = None
+    elif not _names_an_id(kwargs):
+        kwargs["id"] = claim([kwargs.get(name) for name in DESCRIBING])
+
+
+def _names_an_id(kwargs: dict[str, Any]) -> bool:
+    if kwargs.get("id"):
+        return True
+    settings = kwargs.get("settings")
+    if isinstance(settings, dict):
+        return bool(settings.get("run_id"))
+    return bool(getattr(settings, "run_id", None))
+
+
 def _skip_logged_steps(run: Any) -> None:
+    """Advances an offline run past the last step in the newest of its earlier files that has one."""
     name = glob.escape(run.id)
     files = Path(run.settings.wandb_dir).glob(f"*run-*-{name}/run-{name}.wandb")
     for file in sorted(files, key=lambda file: file.parent.name.removeprefix("offline-"), reverse=True):
-        if file.parent != Path(run.settings.sync_dir) and (step := newest_step(file)) is not None:
+        if file.parent == Path(run.settings.sync_dir):  # this attempt's own file
+            continue
+        step = newest_step(file)
+        if step is not None:
             run.log({}, step=step + 1)
             return
 
@@ -70,7 +87,9 @@ def newest_step(file: Path) -> int | None:
         argv, env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as process:
         for line in process.stdout or ():
-            row = json.loads(line).get("history", {}).get("item", {}) if b'"history"' in line else {}
+            if b'"history"' not in line:
+                continue
+            row = json.loads(line).get("history", {}).get("item", {})
             if any(not key.startswith("_") for key in row):
                 step = int(row["_step"])
     if process.returncode and step is None:

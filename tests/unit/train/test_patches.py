@@ -98,7 +98,7 @@ def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
 )
 def test_a_newer_torchtitan_is_named_with_a_tested_one_that_fits(monkeypatch, titan, torch, tested):
     monkeypatch.setattr(versions, "find_version", {"torchtitan": titan, "torch": torch}.get)
-    warning = versions.untested_warning("torchtitan", titan)
+    warning = versions.untested_warning("torchtitan", titan) or ""
     assert ("is newer" in warning) == (f"`pip install torchtitan=={tested}`" in warning) == bool(tested)
 
     def fail_in(module, kind):

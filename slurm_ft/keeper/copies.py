@@ -48,6 +48,10 @@ REGISTER_INTERVAL = 2.0
 """Seconds between the attempts to write this keeper's address, as on a full disk."""
 
 
+class _NoNeighbor(Exception):
+    """No neighbor has taken a snapshot. The message says why the last one has not."""
+
+
 class RemoteCopy(NamedTuple):
     """A neighbor's copy as this keeper has left it: which buffers it was sent from and to, and what it holds."""
 
@@ -172,7 +176,9 @@ class Replicator:
 
     def _run(self, transfer: OutgoingCopy) -> None:
         try:
-            transfer.error = self._send_to_any(transfer)
+            self._send_to_any(transfer)
+        except _NoNeighbor as error:
+            transfer.error = str(error)
         except SnapshotOverwritten:
             transfer.error = "the snapshot was overwritten"
         except Exception as error:  # the rank must not take silence for success
@@ -181,8 +187,8 @@ class Replicator:
             del transfer.entry  # a result that no rank asks for must not keep the memory
             transfer.done.set()
 
-    def _send_to_any(self, transfer: OutgoingCopy) -> str:
-        """Returns why no neighbor has the snapshot, or ""."""
+    def _send_to_any(self, transfer: OutgoingCopy) -> None:
+        """Sends a snapshot to the first neighbor that takes it. Raises _NoNeighbor or SnapshotOverwritten."""
         failure = "no other node has a keeper"
         for host, peer in self._neighbors():
             if known := self._failures.get(host):  # waiting for it again would hold up every step
@@ -203,10 +209,10 @@ class Replicator:
                 self._drop_remote(transfer.name, {host})
             elif transfer.stamp:
                 self._register_holder(transfer.name, host)
-            return ""
+            return
         # The list may be from just before a spare replaced the neighbor.
         self._candidates_expire = min(self._candidates_expire, time.monotonic() + PROBE_INTERVAL)
-        return failure
+        raise _NoNeighbor(failure)
 
     def _send(self, transfer: OutgoingCopy, host: str, peer: KeeperAddress) -> None:
         name = transfer.name
@@ -248,18 +254,23 @@ class Replicator:
         self._drop_remote(name, self._holders[name] - {host})
 
     def drop_copy(self, name: str) -> None:
-        """Follows the drop of a local entry. Its copy would otherwise fill the neighbor, and be restored later."""
+        """Releases the copy of a dropped entry, which would otherwise fill the neighbor, and be restored later."""
         with self._lock:
             if transfer := self._transfers.pop(name, None):
                 transfer.cancel()
         origin, holder = self._registry.locate_copy(name)
-        self._drop_remote(name, self._holders[name] | ({holder} if origin == self._host else set()))
+        holders = set(self._holders[name])
+        if origin == self._host:
+            holders.add(holder)
+        self._drop_remote(name, holders)
 
     def _drop_remote(self, name: str, hosts: set[str]) -> None:
         """Asks these holders of a copy to release it. It skips those that are lost or have failed."""
         hosts = hosts - set(self._failures)  # they are asked after a later copy
         self._holders[name] -= hosts
-        for host, peer in [(self._host, self._address), *self._neighbors()] if hosts else ():
+        if not hosts:
+            return
+        for host, peer in [(self._host, self._address), *self._neighbors()]:
             if host in hosts:
                 with contextlib.suppress(*FAILURES), self._connected(peer) as connection:
                     network.request(connection, {"op": "drop", "name": name})
@@ -270,7 +281,7 @@ class Replicator:
     # --- Choosing a neighbor ------------------------------------------------------------------------------------------
 
     def forget_neighbors(self) -> None:
-        """Follows the restart of a rank. A spare may have replaced a neighbor, or have changed the registry."""
+        """Drops what is cached from the registry. Call it when a rank restarts: a spare may have changed that."""
         self._candidates_expire = 0.0
         self._registered_holders = {}
 

@@ -27,7 +27,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
@@ -76,16 +76,24 @@ class _StopRequested(Exception):
 
 
 def _raise_stop(*_: object) -> None:
-    """Raises only once: Slurm signals both the keeper and its parent, which passes the signal on."""
+    """Stops the keeper, only once: Slurm signals both the keeper and its parent, which passes the signal on."""
     for number in STOP_SIGNALS:
         signal.signal(number, lambda *_: None)
     raise _StopRequested
 
 
+class Reply(NamedTuple):
+    """The reply to a request. `owner` keeps the attached `descriptors` open until they are sent."""
+
+    packet: Packet
+    descriptors: list[int] | tuple[int, ...] = ()
+    owner: object = None
+
+
 def handle_request(
     store: MemoryStore, packet: Packet, descriptors: list[int], pid: int, replicator: Replicator | None = None
-) -> tuple[Packet, list[int], Any]:
-    """Returns the reply, the descriptors to attach, and an object that keeps them open until they are sent.
+) -> Reply:
+    """Executes a request of the process `pid`, and returns the reply.
 
     Descriptors that the store takes over are removed from `descriptors`; the caller must close the rest. Raises
     KeeperRefused.
@@ -95,45 +103,55 @@ def handle_request(
     operation = packet.get("op")
     if operation == "allocate":
         descriptor = store.allocate(_read_number(packet, "bytes", 1, 1 << 50), packet.get("snapshot") is True)
-        return {"ok": True}, [descriptor], _OwnedDescriptor(descriptor)
+        return Reply({"ok": True}, [descriptor], _OwnedDescriptor(descriptor))
     if operation == "list":
-        return {"ok": True, "held": store.names()}, [], None
+        return Reply({"ok": True, "held": store.names()})
     if operation == "room":
-        held = store.snapshot_bytes()
-        copies = 1 if replicator is None else 2
-        room = Room(_boot_id(), available_memory(), held.total(), held[str(packet.get("training"))], copies)
-        return {"ok": True, "room": list(room)}, [], None
+        room = _measure_room(store, str(packet.get("training")), replicator)
+        return Reply({"ok": True, "room": list(room)})
+
     name = packet.get("name")
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
         raise KeeperRefused("a name must consist of 1 to 100 letters, digits or _ . = + -")
     if operation == "put":
-        meta = packet.get("meta", {})
-        if not isinstance(meta, dict) or len(repr(meta)) > META_BYTES:
-            raise KeeperRefused(f"meta must be an object of at most {META_BYTES} bytes")
-        if not descriptors:
-            raise KeeperRefused("the request has no descriptor to store")
-        store.put(name, meta, descriptors, pid)
-        descriptors.clear()
-        return {"ok": True}, [], None
+        _put(store, name, packet.get("meta", {}), descriptors, pid)
+        return Reply({"ok": True})
+
     wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
     if operation == "get":
         claim = packet.get("claim") is True
         if claim:
             store.drop_other_replicas(name)
-        if claim and replicator is not None:  # the replica has restarted, perhaps because a neighbor was lost
-            replicator.forget_neighbors()
+            if replicator is not None:  # the replica has restarted, perhaps because a neighbor was lost
+                replicator.forget_neighbors()
         entry, owner = store.get(name, pid, claim, wait)
-        return {"ok": True, "meta": entry.meta, "owner": owner, "bytes": entry.bytes}, entry.descriptors, entry
+        return Reply({"ok": True, "meta": entry.meta, "owner": owner, "bytes": entry.bytes}, entry.descriptors, entry)
     if operation == "copy":
         if replicator is None:
             raise KeeperRefused("the run keeps no copies")
-        return {"ok": True, "error": replicator.copy(name, wait, packet.get("reserve") is True)}, [], None
+        error = replicator.copy(name, wait, reserve=packet.get("reserve") is True)
+        return Reply({"ok": True, "error": error})
     if operation == "drop":
         store.drop(name, pid)
         if replicator is not None:
             replicator.drop_copy(name)
-        return {"ok": True}, [], None
+        return Reply({"ok": True})
     raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
+
+
+def _measure_room(store: MemoryStore, training: str, replicator: Replicator | None) -> Room:
+    held = store.snapshot_bytes()
+    copies = 1 if replicator is None else 2
+    return Room(_boot_id(), available_memory(), held.total(), held[training], copies)
+
+
+def _put(store: MemoryStore, name: str, meta: object, descriptors: list[int], pid: int) -> None:
+    if not isinstance(meta, dict) or len(repr(meta)) > META_BYTES:
+        raise KeeperRefused(f"meta must be an object of at most {META_BYTES} bytes")
+    if not descriptors:
+        raise KeeperRefused("the request has no descriptor to store")
+    store.put(name, meta, descriptors, pid)
+    descriptors.clear()
 
 
 def handle_piece_request(pieces: PieceStore | None, packet: Packet, descriptors: list[int]) -> Packet:
@@ -156,7 +174,7 @@ def handle_piece_request(pieces: PieceStore | None, packet: Packet, descriptors:
 
 
 def _boot_id() -> str:
-    """Is equal for the nodes of a test cluster, and for pods, that share one machine's memory."""
+    """Returns an ID of this machine. It is equal for pods, or nodes of a test cluster, that share its memory."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -219,7 +237,11 @@ class KeeperServer:
             self._store.stopped.set()
 
     def note_activity(self) -> None:
-        """On a full disk state.json does not change, just when this keeper may have the only copy of a state."""
+        """Restarts the orphan timeout.
+
+        state.json alone would not do: on a full disk it does not change, just when this keeper may have the only copy
+        of a state.
+        """
         self._last_activity = time.monotonic()
 
     def _run(self) -> str:
@@ -287,9 +309,9 @@ class KeeperServer:
             if packet.get("op") in PIECE_OPERATIONS:
                 send(connection, handle_piece_request(self.pieces, packet, descriptors))
                 return True
-            # Another thread may replace the entry meanwhile. `_keeps_open` stops that from closing the descriptors.
-            reply, attached, _keeps_open = handle_request(self._store, packet, descriptors, pid, self.replicator)
-            send(connection, reply, attached)
+            # Another thread may replace the entry meanwhile. The reply stops that from closing the descriptors.
+            reply = handle_request(self._store, packet, descriptors, pid, self.replicator)
+            send(connection, reply.packet, reply.descriptors)
         except KeeperRefused as error:
             send(connection, {"ok": False, "why": str(error), "absent": isinstance(error, EntryNotFound)})
         finally:
@@ -351,7 +373,7 @@ def _stop_after_run(paths: RunPaths) -> None:
     os.kill(os.getpid(), signal.SIGHUP)
 
 
-def main() -> int:
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--host", help="This node's name. Default: SLURMD_NODENAME.")
@@ -362,7 +384,18 @@ def main() -> int:
     parser.add_argument(
         "--copies", type=int, default=1, metavar="N", help="Use 2 to also copy snapshots to another node."
     )
-    options = parser.parse_args()
+    return parser.parse_args()
+
+
+def _handle_stop_signals(paths: RunPaths) -> None:
+    for number in STOP_SIGNALS:
+        signal.signal(number, _raise_stop)
+    if "SLURM_JOB_ID" in os.environ:
+        signal.signal(signal.SIGTERM, sigterm_handler(paths))
+
+
+def main() -> int:
+    options = _parse_options()
     # Defer signals during startup, so that the directory is still cleaned up.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     ignore_stdio_errors()
@@ -379,13 +412,10 @@ def main() -> int:
             print(f"slurm-ft keeper on {host}: another keeper is already running", file=sys.stderr)
             return 0
         store = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-        for number in STOP_SIGNALS:
-            signal.signal(number, _raise_stop)
-        if "SLURM_JOB_ID" in os.environ:
-            signal.signal(signal.SIGTERM, sigterm_handler(RunPaths(options.run_dir)))
+        paths = RunPaths(options.run_dir)
+        _handle_stop_signals(paths)
         maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
-        paths = RunPaths(options.run_dir)
         server = KeeperServer(path, store, paths.state, options.orphan_timeout)
     except OSError as error:
         print(f"slurm-ft keeper on {host}: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)

@@ -159,7 +159,9 @@ async def fail(address: str, what: str, traceback: str) -> None:
         # Monarch says only that an actor has aborted. The cause is in the output, which it shares with this rank.
         log = RunPaths(os.environ[env.RUN]).rank_log(int(os.environ[env.REPLICA]), int(os.environ[env.ATTEMPT]), 0)
         with contextlib.suppress(TimeoutError):
-            traceback = await aio.wait_for(asyncio.to_thread(ecc_error, log), LOG_READ_TIMEOUT) or traceback
+            ecc_line = await aio.wait_for(asyncio.to_thread(ecc_error, log), LOG_READ_TIMEOUT)
+            if ecc_line:
+                traceback = ecc_line
         error: CallError = {"rank": 0, "what": what, "traceback": traceback}
         progress.send("mesh_request", request="restart", attempt=int(os.environ[env.ATTEMPT]), error=error)
 

@@ -77,8 +77,11 @@ def read_own(environ: Mapping[str, str]) -> list[ScriptStage]:
     """Returns the stages that this job, its earlier incarnations and the earlier jobs of its chain have recorded."""
     name = _file_name(environ.get(env.FIRST_JOB, ""), environ)
     record = _newest([directory / name for directory in directories(environ)])
+    if record is None:
+        return []
     is_continuation = env.FIRST_JOB in environ or not incarnation(environ).endswith(".0")
-    return record.stages if record and (is_continuation or record.start == _start(environ)) else []
+    is_from_this_start = record.start == _start(environ)
+    return record.stages if is_continuation or is_from_this_start else []
 
 
 def write_own(stages: list[ScriptStage], environ: Mapping[str, str]) -> None:
@@ -109,7 +112,7 @@ def write_submitted(job_id: str, folder: Path, environ: Mapping[str, str]) -> No
 
 
 def add_run(folder: Path, environ: Mapping[str, str]) -> None:
-    """Records one more such run, as a job has one for each of its meshes."""
+    """Like `write_only_run`, but keeps the job's other runs. A job has a run for each of its meshes."""
     others = [stage for stage in read_own(environ) if stage.folder != str(folder)]
     write_own([*others, ScriptStage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
 
@@ -140,7 +143,10 @@ def _file_name(job_id: str, environ: Mapping[str, str]) -> str:
 
 
 def _start(environ: Mapping[str, str]) -> str:
-    """Slurm sets the variable since 23.02. Before that, the session of the batch script stands in for it."""
+    """Returns what tells this job from an older one with the same ID.
+
+    Slurm sets the variable since 23.02. Before that, the session of the batch script stands in for it.
+    """
     return environ.get("SLURM_JOB_START_TIME") or f"{socket.gethostname()}:{os.getsid(0)}"
 
 
@@ -157,7 +163,9 @@ def _newest(files: list[Path]) -> JobRecord | None:
 
 def _prune(directory: Path, job_id: str) -> None:
     is_due = job_id.isdecimal() and int(job_id) % PRUNE_EVERY == 0
-    for file in directory.glob("*.json") if is_due else ():
+    if not is_due:
+        return
+    for file in directory.glob("*.json"):
         with contextlib.suppress(OSError):
             if time.time() - file.stat().st_mtime > LIFETIME:
                 file.unlink()

@@ -240,20 +240,22 @@ def acquire(
     An unreleased lease from another machine must first stay unchanged for STALE seconds. Raises Held if its holder is
     alive, and OSError if the claim cannot be written.
     """
-    seen = None
-    since = 0.0
+    first_beat: tuple[int, int] | None = None  # the epoch and the renewal count when the wait began
+    waiting_since = 0.0
     while True:
         current = newest(folder) or Claim(0)
         if not _is_free(folder, current):
-            if current.machine == machine() or seen not in (None, (current.epoch, current.beat)):
+            beat = (current.epoch, current.beat)
+            was_renewed = first_beat is not None and beat != first_beat
+            if current.machine == machine() or was_renewed:
                 raise Held(
                     f"the run is already supervised by process {current.pid} on {current.host} (job {current.job_id})",
                     "inspect it with `slurm-ft status`, or end it with `slurm-ft stop`",
                 )
-            if seen is None:
-                seen = (current.epoch, current.beat)
-                since = clock()
-            if clock() - since < STALE:
+            if first_beat is None:
+                first_beat = beat
+                waiting_since = clock()
+            if clock() - waiting_since < STALE:
                 sleep(RENEW / 4)
                 continue
         now = time.time()
@@ -264,7 +266,9 @@ def acquire(
 
 def _is_free(folder: Path, claim: Claim) -> bool:
     """Returns whether the claim is known to have no holder, without waiting for it to become stale."""
-    return claim.ended is not None or not claim.pid or (claim.machine == machine() and not held_here(folder, claim))
+    if claim.ended is not None or not claim.pid:
+        return True
+    return claim.machine == machine() and not held_here(folder, claim)
 
 
 def held_by_process(folder: Path, claim: Claim) -> bool:
@@ -336,9 +340,11 @@ class LeaseHolder:
         an epoch either. It always checks after this process was suspended.
         """
         now = self._clock()
-        before = self._called_at
+        may_have_been_suspended = now - self._called_at > RECHECK_AFTER
         self._called_at = now
-        if now - self._checked_at > RECHECK_AFTER and (now - before > RECHECK_AFTER or not self._renewing):
+        is_due = now - self._checked_at > RECHECK_AFTER
+        is_only_blocked = self._renewing and not may_have_been_suspended
+        if is_due and not is_only_blocked:
             self._check()
         return not self.deposed_by
 

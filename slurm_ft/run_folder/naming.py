@@ -15,10 +15,12 @@ OWN_FOLDER_HINT = "to give each task its own run, put `%a` into --run-dir, as in
 
 def expand(pattern: str, job_id: str, environ: Mapping[str, str] | None = None) -> str:
     """Replaces `%j` by the job's ID, `%A` by that of its array, and `%a` by its index. `environ` is the job's."""
-    if first_job := (environ or {}).get(env.FIRST_JOB):
+    if environ is None:
+        environ = {}
+    if first_job := environ.get(env.FIRST_JOB):
         pattern = for_chain(pattern, first_job)
-    array = (environ or {}).get("SLURM_ARRAY_JOB_ID", job_id)
-    task = (environ or {}).get("SLURM_ARRAY_TASK_ID", NO_TASK)
+    array = environ.get("SLURM_ARRAY_JOB_ID", job_id)
+    task = environ.get("SLURM_ARRAY_TASK_ID", NO_TASK)
     values = {"%j": job_id, "%A": array, "%a": task}
     return PLACEHOLDER.sub(lambda placeholder: values[placeholder[0]], pattern)
 

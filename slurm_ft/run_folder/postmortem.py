@@ -67,15 +67,18 @@ def tail(path: Path) -> str:
     return "\n".join(line.rstrip("\r\n") for line in lines if not line.endswith("\r"))
 
 
-def ecc_error(path: Path, has_raised: bool = False) -> str:
-    """Returns ROCr's line about an ECC error in a log, or ''. A wrapper or a parent may have printed much after it.
+def ecc_error(path: Path, has_raised: bool = False) -> str | None:
+    """Returns ROCr's line about an ECC error in a log, or None. A wrapper or a parent may have printed much after it.
 
     If the program `has_raised` an exception, the line counts only if a child has aborted. It may quote an older log.
     """
     text = read_log(path, -ABORT_BYTES)
     found = re.search(ROCR_ECC_ERROR, text)
-    if found is None or (has_raised and "Fatal Python error" not in text[found.end() :]):
-        return ""
+    if found is None:
+        return None
+    has_aborted = "Fatal Python error" in text[found.end() :]
+    if has_raised and not has_aborted:
+        return None
     return truncate(found[0], MAX_MESSAGE_LENGTH)
 
 
@@ -83,4 +86,8 @@ def read_rank_failure(paths: RunPaths, replica: int, attempt: int, rank: int) ->
     """Returns a failed rank's error message and traceback. The end of its log replaces a missing traceback."""
     message, traceback = read_error(paths.error(replica, attempt, rank))
     log = paths.rank_log(replica, attempt, rank)
-    return ecc_error(log, has_raised=bool(message)) or message, traceback or tail(log)
+    if ecc_line := ecc_error(log, has_raised=bool(message)):
+        message = ecc_line
+    if not traceback:
+        traceback = tail(log)
+    return message, traceback

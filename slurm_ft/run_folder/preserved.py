@@ -131,11 +131,18 @@ class Series:
             return
         if all(record["steps"] is None for record in records):
             return
-        steps = {record["path"]: record["steps"] for record in records}
+        links = self._link_files({record["path"]: record["steps"] for record in records})
+        has_checkpoint = any(link.steps is not None for link in links)
+        # If another node has finished first, its ranks may have deleted files that this one did not see.
+        if has_checkpoint and not self.has_links:
+            private.write(self._list, encode_lines(link._asdict() for link in links))
+
+    def _link_files(self, steps: dict[str, int | None]) -> list[PreservedFile]:
+        """Links the newest of these files that still exist. `steps` maps each path to its `PreservedFile.steps`."""
         base = Path(os.path.commonpath([os.path.dirname(path) for path in steps])).parent
         files = list(_regular_files(steps))
         files.sort(key=lambda file: file[1].st_mtime_ns)
-        roots: dict[str, tuple[Path, bool]] = {}
+        roots: dict[str, tuple[Path, bool]] = {}  # the result of `_choose_root` for each folder
         links = []
         for path, status in files[-MAX_FILES:]:
             with contextlib.suppress(FileNotFoundError):
@@ -148,9 +155,7 @@ class Series:
                 identity = status.st_ino, status.st_mtime_ns
                 kept = str(root / name)
                 links.append(PreservedFile(path, kept, str(root), identity, status.st_size, steps.get(path), is_linked))
-        # If another node has finished first, its ranks may have deleted files that this one did not see.
-        if any(link.steps is not None for link in links) and not self.has_links:
-            private.write(self._list, encode_lines(link._asdict() for link in links))
+        return links
 
     def add(self, file: Path) -> PreservedFile:
         """Links one file, given by its real path. Only one process may add to a series."""
@@ -164,7 +169,10 @@ class Series:
         return link
 
     def _records(self) -> list[dict[str, Any]]:
-        """What a program with an optimizer writes before its first step is a cache, not a checkpoint."""
+        """Returns the ranks' records of written files, ordered by step.
+
+        It omits what a program with an optimizer writes before its first step. That is a cache, not a checkpoint.
+        """
         journals = refreshed(self.folder / "written").glob("*")
         lines = [line for journal in journals for line in read_lines(journal)]
         has_trained = any(line["trained"] for line in lines)

@@ -127,19 +127,22 @@ def _kernel_quota(folder: Path, device: str, kind: int, owner: int) -> _Quota | 
 
 
 def _lustre_quota(folder: Path, option: str, owner: int) -> _Quota | None:
-    row = _LFS_ROW.search(_output_of(["lfs", "quota", "-q", option, str(owner), str(folder)]))
+    output = _output_of(["lfs", "quota", "-q", option, str(owner), str(folder)])
+    if output is None:
+        return None
+    row = _LFS_ROW.search(output)
     if row is None:
         return None
     used, soft_limit, hard_limit = (KIB * int(field) for field in row.groups()[:3])
     return _Quota(used, soft_limit, hard_limit, row[4] in ("none", "expired"))
 
 
-def _output_of(argv: list[str]) -> str:
-    """Returns "" if the tool is missing or too slow."""
+def _output_of(argv: list[str]) -> str | None:
+    """Runs a tool and returns its output, or None if it is missing or too slow."""
     try:
         tool = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     except OSError:
-        return ""
+        return None
     assert tool.stdout is not None
     with tool.stdout:
         try:
@@ -148,4 +151,4 @@ def _output_of(argv: list[str]) -> str:
             tool.kill()
     with contextlib.suppress(subprocess.TimeoutExpired):  # a process that waits for a file server may not die
         tool.wait(TOOL_TIMEOUT)
-    return ""
+    return None

@@ -14,21 +14,19 @@ MIB = 1024**2
 
 _NUMBER = r"([0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)\s*"
 _SECONDS = {
-    name: seconds
-    for names, seconds in (
-        ("ms msec", 0.001),
-        ("s sec secs second seconds", 1),
-        ("m min mins minute minutes", MINUTE),
-        ("h hr hrs hour hours", HOUR),
-        ("d day days", DAY),
-        ("w week weeks", 7 * DAY),
-        ("y year years", 365 * DAY),
-    )
-    for name in names.split()
+    **dict.fromkeys(("ms", "msec"), 0.001),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), MINUTE),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), HOUR),
+    **dict.fromkeys(("d", "day", "days"), DAY),
+    **dict.fromkeys(("w", "week", "weeks"), 7 * DAY),
+    **dict.fromkeys(("y", "year", "years"), 365 * DAY),
 }
 _DURATION_PART = rf"{_NUMBER}({'|'.join(_SECONDS)})(?![a-z])\s*"
 _SLURM_TIME = re.compile(r"(?:([0-9]{1,10})-)?([0-9]{1,10})(?::([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _PREFIX = r"(?:([KMGTP])(i?))?"
+_PREFIX_POWERS = {"K": 1, "M": 2, "G": 3, "T": 4, "P": 5}
+_COUNT_EXPONENTS = {"K": 3, "M": 6, "B": 9, "T": 12}
 
 
 def parse_duration(text: str, bare: float | None = 1.0) -> float:
@@ -39,8 +37,10 @@ def parse_duration(text: str, bare: float | None = 1.0) -> float:
     value = text.strip().lower()
     if re.fullmatch(f"(?:{_DURATION_PART})+", value):
         return sum(float(number) * _SECONDS[unit] for number, unit in re.findall(_DURATION_PART, value))
-    if not value.isdigit() and (seconds := slurm_seconds(value)) is not None:
-        return float(seconds)
+    if not value.isdigit():  # Slurm would take a bare number for minutes
+        seconds = slurm_seconds(value)
+        if seconds is not None:
+            return float(seconds)
     with contextlib.suppress(ValueError):
         if bare is not None and float(value) >= 0:
             return float(value) * bare
@@ -54,7 +54,8 @@ def slurm_seconds(text: str) -> int | None:
         return None
     days, *fields = match.groups()
     numbers = [int(field) for field in fields if field is not None]
-    units = [HOUR, MINUTE, 1] if days is not None or len(numbers) == 3 else [MINUTE, 1]
+    starts_with_hours = days is not None or len(numbers) == 3
+    units = [HOUR, MINUTE, 1] if starts_with_hours else [MINUTE, 1]
     return int(days or 0) * DAY + sum(number * unit for number, unit in zip(numbers, units, strict=False))
 
 
@@ -67,7 +68,8 @@ def parse_size(text: str, bare: int | None = None, binary: bool = False) -> floa
     if match := re.fullmatch(rf"{_NUMBER}{_PREFIX}(B?)", text.strip(), re.IGNORECASE | re.ASCII):
         number, prefix, infix, suffix = match.groups()
         if prefix or suffix:
-            return float(number) * _factor(prefix, binary or bool(infix) or not suffix)
+            is_decimal = bool(suffix) and not infix and not binary
+            return float(number) * _factor(prefix, binary=not is_decimal)
         if bare is not None:
             return float(number) * bare
     raise UsageError(f"`{text}` is not a size", "write for example 500MB, 80GB or 1.5TiB")
@@ -79,7 +81,9 @@ def parse_count(text: str) -> float:
     if match is None:
         raise UsageError(f"`{text}` is not a count", "write for example 350M, 8B or 70.6B")
     number, suffix, exponent = match.groups()
-    return float(f"{number}e{exponent or 3 * ' KMBT'.index(suffix or ' ')}")
+    if exponent is None:
+        exponent = _COUNT_EXPONENTS.get(suffix, 0)
+    return float(f"{number}e{exponent}")
 
 
 def parse_rate(text: str) -> float:
@@ -91,16 +95,24 @@ def parse_rate(text: str) -> float:
         raise UsageError(f"`{text}` is not a rate", hint)
     number, prefix, infix, unit, per = match.groups()
     # In gb/s and GBPS the case of the B carries no information, and a wrong guess is off by a factor of 8.
-    if (unit == "b" and per != "ps" and prefix in ("m", "g", "t", "p")) or unit + per == "BPS":
+    is_all_lowercase = prefix in ("m", "g", "t", "p") and unit == "b" and per != "ps"
+    is_all_uppercase = unit + per == "BPS"
+    if is_all_lowercase or is_all_uppercase:
         raise UsageError(f"`{text}` can mean bits or bytes", hint)
     in_bits = unit == "b" or unit.lower().startswith("bit")
     return float(number) * _factor(prefix, bool(infix)) / (8 if in_bits else 1)
 
 
 def _factor(prefix: str | None, binary: bool) -> float:
-    return (1024.0 if binary else 1000.0) ** " KMGTP".index((prefix or " ").upper())
+    if prefix is None:
+        return 1.0
+    base = 1024.0 if binary else 1000.0
+    return base ** _PREFIX_POWERS[prefix.upper()]
 
 
 def format_bytes(count: float) -> str:
-    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next((f"{count / size:.1f} {unit}" for unit, size in units if count >= size), f"{count:.0f} B")
+    """Formats a size in powers of 1000, as in `1.5 GB`."""
+    for unit, size in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if count >= size:
+            return f"{count / size:.1f} {unit}"
+    return f"{count:.0f} B"

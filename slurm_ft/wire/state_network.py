@@ -46,11 +46,21 @@ class StateNetwork(NamedTuple):
 
 def preferred_interface(environ: Mapping[str, str], interfaces: Sequence[Interface], route: str) -> Interface | None:
     """Returns the fastest interface that the environment allows. `route` is the local address toward the controller."""
-    gloo = environ.get(GLOO, "")
-    pattern = environ.get(env.STATE_INTERFACE) or (gloo and f"={gloo}") or environ.get(SOCKET) or "^"
+    pattern = _interface_pattern(environ)
     # Among equally fast interfaces, the first in the pattern wins, and then the one that is known to work.
     allowed = allowed_interfaces(pattern, sorted(interfaces, key=lambda item: item.address != route), route)
     return max(allowed, key=lambda item: item.speed, default=None)
+
+
+def _interface_pattern(environ: Mapping[str, str]) -> str:
+    """Returns the user's most specific choice of interfaces, in the syntax of NCCL_SOCKET_IFNAME."""
+    if override := environ.get(env.STATE_INTERFACE):
+        return override
+    if gloo := environ.get(GLOO):
+        return f"={gloo}"  # gloo takes exact names
+    if for_nccl := environ.get(SOCKET):
+        return for_nccl
+    return "^"  # excludes nothing
 
 
 def select_network(
@@ -58,16 +68,20 @@ def select_network(
 ) -> StateNetwork:
     """Selects the network of one process, the `role` on `host`, in a run of `nodes` nodes. May block for seconds."""
     override = environ.get(env.STATE_INTERFACE, "")
-    # gloo cannot mix IPv4 with IPv6, as it would if only some nodes fell back.
-    if override == "none" or (not override and (":" in route or route.startswith("127."))):
+    if override == "none":
+        return StateNetwork()
+    is_ipv6 = ":" in route  # gloo cannot mix IPv4 with IPv6, as it would if only some nodes fell back
+    is_loopback = route.startswith("127.")
+    if not override and (is_ipv6 or is_loopback):
         return StateNetwork()
     try:
         interface = preferred_interface(environ, usable_interfaces(), route)
-        if interface is None and override:
-            return _fallback(f"--state-interface {override} matches no interface with a link and an IPv4 address")
-        if interface is None or (interface.address == route and not override):
+        if override:
+            if interface is None:
+                return _fallback(f"--state-interface {override} matches no interface with a link and an IPv4 address")
+        elif interface is None or interface.address == route:
             return StateNetwork()
-        if not override and not environ.get(GLOO):
+        elif not environ.get(GLOO):  # the user has not named the interface, so it must prove itself
             folder = paths.networks / str(read_json(paths.session).get("id", ""))
             _listen(folder, interface.address, f"{role},{host}")
             if not _reaches_a_peer(folder, host, min(ENOUGH_FAILURES, nodes - 1)):

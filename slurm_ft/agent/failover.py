@@ -132,6 +132,7 @@ class HeadFailover:
         return min(self._silence(), time.monotonic() - self._outage.seen_at) > self._spec.policy.orphan_timeout
 
     async def watch(self) -> None:
+        """Polls the lease while the controller is silent, and starts a head when it is this agent's turn."""
         while not self._resigned:
             await asyncio.sleep(POLL_INTERVAL)
             if self._silence() < CHECK_LEASE_AFTER:
@@ -141,7 +142,8 @@ class HeadFailover:
                 self._on_epoch(current.epoch)
             # An occasional try during an outage changes the lease. A deposed head ends the job if it stops changing.
             patience = self._check_interval if self._outage.ongoing else 0.0
-            if self._election.should_claim(time.monotonic(), self._silence(), current, patience) and not self._resigned:
+            should_claim = self._election.should_claim(time.monotonic(), self._silence(), current, patience)
+            if should_claim and not self._resigned:
                 assert current is not None
                 await self._take_over(current)
 
@@ -150,8 +152,9 @@ class HeadFailover:
         while self._backend.uses_slurm:
             await asyncio.sleep(min(self._check_interval, OUTAGE_POLL_INTERVAL))
             unchecked = min(self._silence(), time.monotonic() - self._outage.checked_at)
-            due = self._outage.ongoing or unchecked >= self._check_interval
-            if due and self._election.headless and self._silence() >= self._spec.policy.head_timeout:
+            is_due = self._outage.ongoing or unchecked >= self._check_interval
+            lacks_head = self._election.headless and self._silence() >= self._spec.policy.head_timeout
+            if is_due and lacks_head:
                 await self._outage.check()
 
     def _read_lease(self) -> Claim | None:
@@ -173,8 +176,8 @@ class HeadFailover:
         if problem:
             _log(f"{problem} (try {self._election.tries} of {MAX_TRIES})")
 
-    async def _start_head(self, claim: Claim) -> str:
-        """Returns '' once the head has taken over the claim, or else what went wrong."""
+    async def _start_head(self, claim: Claim) -> str | None:
+        """Starts a head, and waits until it has taken over the claim. Returns what went wrong, or None."""
         try:
             process = self._backend.start_head(self._head_request(claim.epoch))
         except (OSError, SlurmFTError) as error:
@@ -182,10 +185,14 @@ class HeadFailover:
         is_up = await self._is_up(claim, process)
         if process.poll() is None and self._backend.detach_head(process):
             await asyncio.to_thread(process.wait)
-        return "" if is_up else f"the head on {self._host} failed to start"
+        return None if is_up else f"the head on {self._host} failed to start"
 
     async def _failed_in_an_outage(self, log_offset: int) -> bool:
-        """Needs both sources: an srun that hangs logs nothing, and slurmctld may be back in time for the query."""
+        """Returns whether slurmctld was unreachable while the head was to start.
+
+        That takes both srun's log and a query: an srun that hangs logs nothing, and slurmctld may be back in time for
+        the query.
+        """
         if not self._backend.uses_slurm:
             return False
         unanswered = await asyncio.to_thread(srun_was_unanswered, self._paths.head_log, log_offset)
@@ -193,8 +200,16 @@ class HeadFailover:
         return unanswered or self._outage.is_recent
 
     def _next_claim(self, current: Claim, silence: float) -> Claim:
-        return Claim(current.epoch + 1, self._host, leases.machine(), os.getpid(), current.job_id, time.time(), silence,
-                     current.last_head)  # fmt: skip
+        return Claim(
+            epoch=current.epoch + 1,
+            host=self._host,
+            machine=leases.machine(),
+            pid=os.getpid(),
+            job_id=current.job_id,
+            at=time.time(),
+            silence=silence,
+            before=current.last_head,
+        )
 
     def _try_claim(self, claim: Claim) -> bool:
         try:
@@ -218,10 +233,13 @@ class HeadFailover:
         while process.poll() is None and time.monotonic() < deadline:
             await asyncio.sleep(START_POLL_INTERVAL)
             current = await asyncio.to_thread(self._read_lease)
-            # Processes in different pods often have the same PID.
-            if current is not None and (current.up or (current.epoch, current.pid) != (claim.epoch, claim.pid)):
-                return current.epoch == claim.epoch
-            if current is not None and time.monotonic() - renewed >= leases.RENEW:
+            if current is None:
+                continue
+            if current.epoch != claim.epoch:
+                return False
+            if current.up or current.pid != claim.pid:  # processes in different pods often have the same PID
+                return True
+            if time.monotonic() - renewed >= leases.RENEW:
                 renewed = time.monotonic()
                 await asyncio.to_thread(self._renew, current)
         return False
@@ -269,6 +287,7 @@ class HeadFailover:
 
 
 def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
+    """Ends the run in place of a head: logs its end, releases the lease, and requeues or cancels the job."""
     reason = f"no node could take over from the head on {claim.before or 'the head node'}"
     log = EventLog(paths.events)
     clock = Clock()

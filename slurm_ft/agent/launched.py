@@ -16,13 +16,13 @@ import asyncio
 import contextlib
 import json
 import socket
-import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.rank_socket import peer_credentials
 from slurm_ft.agent.ranks import Ranks, record_start_failure
 from slurm_ft.errors import EXIT_USAGE
 from slurm_ft.node.rank_command import detect_launcher
@@ -91,7 +91,8 @@ class LaunchedRanks:
             except OSError:  # the launcher has died, and its ranks die with it
                 self._ranks.kill_launched(task)
 
-    def _problem(self, request: LaunchRequest) -> str:
+    def _problem(self, request: LaunchRequest) -> str | None:
+        """Returns why the launcher must not start its processes, or None."""
         name = request["name"]
         processes = request["processes"]
         tasks = len(self._tasks)
@@ -104,25 +105,43 @@ class LaunchedRanks:
                 f"{name} starts {processes} processes, but the command runs {tasks} times on each node: "
                 "use --ranks-per-node 1 (or srun --ntasks-per-node=1) to let the launcher decide"
             )
-        return ""
+        return None
 
     async def _supervise(self, connection: socket.socket, request: LaunchRequest, task: RankPlan) -> None:
-        loop = asyncio.get_running_loop()
-        alone = len(self._tasks) == 1
-        plans = {plan.rank: plan for plan in (self._plan(request["processes"]) if alone else [task])}
-        if alone:
-            with contextlib.suppress(OSError):
-                plans = await self._files.do(partial(_create_logs, task, list(plans.values())))
+        """Tells a launcher which ranks to start, and follows them. Raises OSError if the launcher dies."""
+        is_only_task = len(self._tasks) == 1
+        if is_only_task:
+            plans = await self._plan_ranks(task, request["processes"])
+        else:
+            plans = {task.rank: task}
         if not self._ranks.expand(task, list(plans)):
             return
         stage = self._stages.get(task.rank, 0) + 1
         self._stages[task.rank] = stage
         if task.local_rank == 0:
-            count = len(plans) if alone else len(self._tasks)
+            count = len(plans) if is_only_task else len(self._tasks)
             self._announce(request["name"], stage, count, _warnings(request, task, count))
         reply: LaunchReply = {"ranks": [_describe(task, plan, stage) for plan in plans.values()]}
-        _send_reply(connection, reply, [self._ranks.logs.of(plan.log).fileno() for plan in (task, *plans.values())])
-        launcher, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        logs = [self._ranks.logs.of(plan.log).fileno() for plan in (task, *plans.values())]
+        _send_reply(connection, reply, logs)
+        await self._follow_ranks(connection, request, task, plans)
+        self._busy.discard(task.rank)
+        await asyncio.get_running_loop().sock_sendall(connection, b"{}")  # lets the launcher return
+
+    async def _plan_ranks(self, task: RankPlan, count: int) -> dict[int, RankPlan]:
+        """Plans the ranks that replace a node's only task, and creates their logs if the disk allows."""
+        plans = self._plan(count)
+        try:
+            return await self._files.do(partial(_create_logs, task, plans))
+        except OSError:
+            return {plan.rank: plan for plan in plans}
+
+    async def _follow_ranks(
+        self, connection: socket.socket, request: LaunchRequest, task: RankPlan, plans: dict[int, RankPlan]
+    ) -> None:
+        """Passes on the starts and exits that a launcher reports, until all its ranks have succeeded."""
+        loop = asyncio.get_running_loop()
+        launcher, _ = peer_credentials(connection)
         succeeded = 0
         while succeeded < len(plans) or self._ranks.clearing:
             data = await loop.sock_recv(connection, PACKET_BYTES)
@@ -134,10 +153,9 @@ class LaunchedRanks:
                 pid = packet["pid"] if shares_pid_namespace else find_host_pid(launcher, packet["pid"])
                 self._ranks.adopt(task, plans[packet["rank"]], pid)
             elif packet["type"] == "exited":
-                succeeded += packet["code"] == 0
+                if packet["code"] == 0:
+                    succeeded += 1
                 self._ranks.on_launched_exit(plans[packet["rank"]], packet["code"], packet["at"])
-        self._busy.discard(task.rank)
-        await loop.sock_sendall(connection, b"{}")  # lets the launcher return
 
     def _announce(self, name: str, stage: int, count: int, warnings: list[str]) -> None:
         self._report(
@@ -179,7 +197,8 @@ def running_launchers(pids: Iterable[int]) -> dict[int, str]:
         with contextlib.suppress(OSError):
             if children := procfs.main_thread_children(pid):
                 argv = procfs.argv(pid)
-                if (name := detect_launcher(argv) or detect_launcher(argv[1:])) not in ("", "srun"):
+                name = detect_launcher(argv) or detect_launcher(argv[1:])
+                if name not in ("", "srun"):
                     yield pid, name
             for child in children:
                 yield from walk(child)
@@ -211,12 +230,13 @@ def _describe(task: RankPlan, plan: RankPlan, stage: int) -> LaunchedRank:
     identity = {name: plan.environment[name] for name in IDENTITY}
     # Rank 0 of a script's previous launcher may still be serving its store. Linux gives bind(0) every second port.
     identity["MASTER_PORT"] = str(int(identity["MASTER_PORT"]) + 2 * (stage - 1))
-    defaults = {
-        name: (old, plan.environment[name])
-        for name, old in task.environment.items()
-        # As under srun, the SLURM_* variables keep describing the task.
-        if plan.environment.get(name, old) != old and name not in identity and not name.startswith("SLURM_")
-    }
+    defaults = {}
+    for name, of_task in task.environment.items():
+        if name in identity or name.startswith("SLURM_"):  # as under srun, the SLURM_* variables describe the task
+            continue
+        of_rank = plan.environment.get(name, of_task)
+        if of_rank != of_task:
+            defaults[name] = (of_task, of_rank)
     cpus = sorted(plan.cpus) if plan.pinned else []
     return {"rank": plan.rank, "cpus": cpus, "identity": identity, "defaults": defaults}
 

@@ -50,6 +50,7 @@ class Pauses:
             self._paused[rank] = packet
 
     def add_status(self, heartbeat: Heartbeat) -> None:
+        """Adds the ways in which the ranks can pause, and the state of the requested pause."""
         methods = set(self._methods)
         if heartbeat.get("jit") == "armed":
             methods.add(Method.JIT)
@@ -57,12 +58,32 @@ class Pauses:
             heartbeat["methods"] = sorted(methods)
         if not self._id:
             return
-        heartbeat["pause"] = {"id": self._id}
-        errors = [f"rank {rank}: {packet['error']}" for rank, packet in self._paused.items() if packet.get("error")]
-        if self._method == STOP and not self.serves_stops and not self._paused:
-            errors.append(TRAINING_HAS_ENDED)
-        # Each rank must secure its own snapshot. Otherwise one paused rank holds up its whole replica.
-        needed = len(self._ranks) if self._method in (Method.SNAPSHOT, STOP) else 1
-        if errors or len(self._paused) >= needed:
-            step = next((packet.get("step") for packet in self._paused.values()), None)
-            heartbeat["pause"] = {"id": self._id, "step": step, "error": errors[0] if errors else ""}
+        error = self._find_error()
+        if error is not None:
+            heartbeat["pause"] = {"id": self._id, "step": self._step, "error": error}
+        elif self._has_paused:
+            heartbeat["pause"] = {"id": self._id, "step": self._step, "error": ""}
+        else:
+            heartbeat["pause"] = {"id": self._id}
+
+    def _find_error(self) -> str | None:
+        """Returns why the requested pause has failed, or None."""
+        for rank, packet in self._paused.items():
+            if packet.get("error"):
+                return f"rank {rank}: {packet['error']}"
+        no_rank_will_pause = not self.serves_stops and not self._paused
+        if self._method == STOP and no_rank_will_pause:
+            return TRAINING_HAS_ENDED
+        return None
+
+    @property
+    def _has_paused(self) -> bool:
+        if self._method in (Method.SNAPSHOT, STOP):  # each rank must secure its own snapshot
+            return len(self._paused) >= len(self._ranks)
+        return bool(self._paused)  # one paused rank holds up its whole replica
+
+    @property
+    def _step(self) -> int | None:
+        """The training step of the first rank that has answered."""
+        steps: list[int | None] = [packet.get("step") for packet in self._paused.values()]
+        return steps[0] if steps else None

@@ -70,22 +70,34 @@ def has_worked(before: ProcessSample, after: ProcessSample, idle_write_rate: flo
         earlier = before.processes.get(pid)
         if earlier is None or usage is None:
             return True
-        cpu_seconds = usage.cpu_seconds - earlier.cpu_seconds
-        idle_bytes = idle_write_rate * seconds
-        old = before.answers.get(pid)
-        new = after.answers.get(pid)
-        if old and new and new is not old:  # a process that computes with the GIL held cannot answer
-            # /proc counts neither send() nor recv(). The total falls when a connection is closed.
-            tcp_bytes = abs(new["tcp_bytes"] - old["tcp_bytes"])
-            if tcp_bytes > HEARTBEAT_BYTES_PER_SECOND * seconds + BYTES_PER_POLL * (usage.writes - earlier.writes):
-                return True
-            idle_bytes += min(usage.writes - earlier.writes, tcp_bytes)  # a store's answers
-            if new["in_collective"]:
-                cpu_seconds = new["python_seconds"] - old["python_seconds"]
-        computes = cpu_seconds > MIN_CPU_SHARE * seconds or usage.name in BUILD_TOOLS
-        if computes or _has_done_io(earlier, usage, idle_bytes):
+        answers = before.answers.get(pid), after.answers.get(pid)
+        if _has_process_worked(earlier, usage, answers, seconds, idle_write_rate):
             return True
     return False
+
+
+def _has_process_worked(
+    before: procfs.Usage,
+    after: procfs.Usage,
+    answers: tuple[Activity | None, Activity | None],
+    seconds: float,
+    idle_write_rate: float,
+) -> bool:
+    """Judges one process by its counters, and by its latest answers at the times of the two samples."""
+    cpu_seconds = after.cpu_seconds - before.cpu_seconds
+    idle_bytes = idle_write_rate * seconds
+    old, new = answers
+    if old and new and new is not old:  # a process that computes with the GIL held cannot answer
+        # /proc counts neither send() nor recv(). The total falls when a connection is closed.
+        tcp_bytes = abs(new["tcp_bytes"] - old["tcp_bytes"])
+        writes = after.writes - before.writes
+        if tcp_bytes > HEARTBEAT_BYTES_PER_SECOND * seconds + BYTES_PER_POLL * writes:
+            return True
+        idle_bytes += min(writes, tcp_bytes)  # a store's answers
+        if new["in_collective"]:
+            cpu_seconds = new["python_seconds"] - old["python_seconds"]
+    computes = cpu_seconds > MIN_CPU_SHARE * seconds or after.name in BUILD_TOOLS
+    return computes or _has_done_io(before, after, idle_bytes)
 
 
 def _has_done_io(before: procfs.Usage, after: procfs.Usage, idle_bytes: float) -> bool:
@@ -152,7 +164,10 @@ class StartupWatch:
                 current = await proc.do(partial(sample, self._pids(), dict(self._socket.activity)))
                 idle_write_rate = HEARTBEAT_BYTES_PER_SECOND if self._sends_heartbeats() else 0
                 is_idle = previous is not None and not has_worked(previous, current, idle_write_rate)
-                idle = idle + self._interval if is_idle and current.processes else 0.0
+                if is_idle and current.processes:
+                    idle += self._interval
+                else:
+                    idle = 0.0
                 if elapsed >= self._timeout and not is_slow and not self._has_trained():
                     is_slow = True
                     self._socket.broadcast({"type": "show_stacks"})

@@ -43,13 +43,13 @@ class UnattachedProcess(NamedTuple):
 
     Attributes:
         name: Its program, without arguments.
-        cause: Why it has not loaded the hook, or '' if it is not Python.
+        cause: Why it has not loaded the hook, or None if it is not Python.
         trains: Whether it has threads that only a training has.
         is_expected: Whether it is a launcher, or a bootstrap that is starting or exiting.
     """
 
     name: str
-    cause: str
+    cause: str | None
     trains: bool
     is_expected: bool
 
@@ -87,10 +87,11 @@ class AttachmentWatch:
         self._ended = False
 
     async def run(self) -> None:
+        """Scans the rank's processes until it is clear whether the training is attached."""
         interval = FIRST_INTERVAL
         last_sign = time.monotonic()
         with contextlib.closing(IOThread("attachment")) as proc:
-            while not self._ended and not self._trains():
+            while self._is_open():
                 await asyncio.sleep(interval)
                 interval = min(LAST_INTERVAL, interval * 1.1)
                 task = self._task()
@@ -100,23 +101,30 @@ class AttachmentWatch:
                 if connections != self._connections():  # the result may include a process that has just connected
                     continue
                 self._connections_at_scan = connections
-                if training := next((process for process in others if process.trains), None):
-                    self._end_with(training)
-                elif connected or not others or any(process.is_expected for process in others):
+                trainings = [process for process in others if process.trains]
+                if trainings:
+                    self._end_with(trainings[0])
+                    continue
+                self._last_seen = None if connected else _find_suspect(others)
+                if self._last_seen is None:
                     last_sign = time.monotonic()
-                    self._last_seen = None
-                else:
-                    self._last_seen = next((process for process in others if process.cause), others[-1])
-                    if time.monotonic() - last_sign > PATIENCE:
-                        self._warn_once(_suspicion(self._last_seen))  # it may be copying data, so keep watching
+                elif time.monotonic() - last_sign > PATIENCE:
+                    self._warn_once(_suspicion(self._last_seen))  # it may be copying data, so keep watching
 
     def on_exit(self) -> None:
-        """Concludes when a rank has exited by itself."""
-        seen = self._last_seen
+        """Ends the watch when a rank has exited by itself, with a warning if the last scan has found a suspect."""
+        suspect = self._last_seen
         connections = self._connections()
-        if seen is not None and connections == self._connections_at_scan and (seen.cause or not connections):
-            self._warn_once(_suspicion(seen))
+        scan_is_current = connections == self._connections_at_scan
+        if suspect is not None and scan_is_current:
+            is_python_process = suspect.cause is not None
+            if is_python_process or connections == 0:
+                self._warn_once(_suspicion(suspect))
         self._ended = True
+
+    def _is_open(self) -> bool:
+        """Returns whether there is still a reason to watch."""
+        return not self._ended and not self._trains()
 
     def cancel(self) -> None:
         self._ended = True
@@ -124,14 +132,27 @@ class AttachmentWatch:
     def _end_with(self, training: UnattachedProcess) -> None:
         reason = f"slurm-ft could not attach to {_describe(training)}"
         self._warn_once(f"{reason}: {COST}")
-        if not self._ended and not self._trains():
+        if self._is_open():
             self._on_training(reason)
         self._ended = True
 
     def _warn_once(self, warning: str) -> None:
-        if not self._has_warned and not self._ended and not self._trains():
+        if not self._has_warned and self._is_open():
             self._has_warned = True
             self._warn(warning)
+
+
+def _find_suspect(processes: list[UnattachedProcess]) -> UnattachedProcess | None:
+    """Returns the process that is most likely the training: the first Python, or else the last process.
+
+    Returns None if there is none, or if one of them may yet attach.
+    """
+    if not processes or any(process.is_expected for process in processes):
+        return None
+    for process in processes:
+        if process.cause:
+            return process
+    return processes[-1]
 
 
 def _suspicion(process: UnattachedProcess) -> str:
@@ -156,7 +177,7 @@ def _inspect(pid: int) -> UnattachedProcess:
     argv = procfs.argv(pid)
     threads = procfs.thread_names(pid)
     name = Path(argv[0]).name
-    cause = ""
+    cause = None
     if is_python(argv[0]):
         index = program_index(argv) or len(argv)
         name = " ".join([name, *(Path(arg).name for arg in argv[1 : index + 1])])  # arguments may hold secrets
@@ -175,10 +196,17 @@ def _inspect(pid: int) -> UnattachedProcess:
 
 def _cause(flags: list[str], environ: dict[str, str]) -> str:
     """Returns why a Python process has not loaded the hook."""
-    if any(not flag.startswith(("-W", "-X")) and flag.startswith("-") and set(flag) & set("IES") for flag in flags):
+    if any(map(_skips_hook, flags)):
         return "whose flags make Python skip the hook"
     if env.ATTACH not in environ:
         return "whose environment lacks slurm-ft's variables"
     if HOOK_DIR not in environ.get("PYTHONPATH", "").split(":"):
         return "whose PYTHONPATH was overwritten"
     return NOT_THE_RANK if "RANK" in environ else "whose RANK was unset"
+
+
+def _skips_hook(flag: str) -> bool:
+    """Returns whether an argument of Python is -I, -E or -S, alone or combined with other flags."""
+    if not flag.startswith("-") or flag.startswith(("-W", "-X")):  # these two are followed by a value
+        return False
+    return any(letter in flag for letter in "IES")

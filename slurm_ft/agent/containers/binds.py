@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import slurm_ft
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import is_python, program_index
 
 DEVICES = {"rocm": ("/dev/kfd", "/dev/dri"), "cuda": ("nvidia.com/gpu=all",)}
@@ -30,7 +31,8 @@ class Bind(NamedTuple):
         return cls(source, rest[0] if rest else source, rest[1:] == ["ro"])
 
     def __str__(self) -> str:
-        return f"{self.source}:{self.target}" + ":ro" * self.read_only
+        mode = ":ro" if self.read_only else ""
+        return f"{self.source}:{self.target}{mode}"
 
 
 def collect_binds(spec: RunSpec, root: Path, cwd: Path, scratch: str = "") -> list[Bind]:
@@ -39,17 +41,31 @@ def collect_binds(spec: RunSpec, root: Path, cwd: Path, scratch: str = "") -> li
     The defaults keep their host paths: the run folder, the working directory, the script's directory, the scratch
     directory, `--jit-dir`, /tmp (for the keeper's socket) and the slurm_ft package.
     """
-    command = spec.replica.command
-    index = program_index(command) if command and is_python(command[0]) else 0
-    script = cwd / command[index] if index is not None and command else cwd / "none"
-    candidates = [Path("/tmp"), root, cwd, *([script.parent] if script.is_file() else []), Path(scratch or root)]
-    candidates.append(Path(spec.replica.jit_dir or root))
+    candidates = [Path("/tmp"), root, cwd]
+    if script := _find_script(spec.replica.command, cwd):
+        candidates.append(script.parent)
+    for directory in (scratch, spec.replica.jit_dir):
+        if directory:
+            candidates.append(Path(directory))
+
     user_binds = [Bind.parse(text) for text in spec.replica.binds]
     taken = {"/", *(bind.target for bind in user_binds)}
-    defaults = [os.path.normpath(path) for path in candidates if path.exists() and os.path.normpath(path) not in taken]
-    binds = [Bind(path, path) for path in dict.fromkeys(defaults) if not _is_nested(path, defaults)]
+    existing = [os.path.normpath(path) for path in candidates if path.exists()]
+    defaults = [path for path in dict.fromkeys(existing) if path not in taken]
+    binds = [Bind(path, path) for path in defaults if not _is_nested(path, defaults)]
     package = os.path.dirname(os.path.abspath(slurm_ft.__file__))
-    return [*binds, Bind(package, package, True), *user_binds]
+    return [*binds, Bind(package, package, read_only=True), *user_binds]
+
+
+def _find_script(command: Sequence[str], cwd: Path) -> Path | None:
+    """Returns the file that a command runs: the script of a Python command, or else its executable."""
+    if not command:
+        return None
+    index = program_index(command) if is_python(command[0]) else 0
+    if index is None:
+        return None
+    script = cwd / command[index]
+    return script if script.is_file() else None
 
 
 def _is_nested(path: str, others: Sequence[str]) -> bool:
@@ -57,7 +73,8 @@ def _is_nested(path: str, others: Sequence[str]) -> bool:
     return any(path != other and Path(path).is_relative_to(other) for other in others)
 
 
-def check_sources(binds: Sequence[Bind]) -> str:
-    """Returns an error message for the first bind source that does not exist, or ''."""
-    missing = [bind.source for bind in binds if not Path(bind.source).exists()]
-    return f"bind source `{missing[0]}` does not exist on this node" if missing else ""
+def check_sources(binds: Sequence[Bind]) -> None:
+    """Raises UsageError if the source of a bind mount does not exist."""
+    for bind in binds:
+        if not Path(bind.source).exists():
+            raise UsageError(f"bind source `{bind.source}` does not exist on this node")

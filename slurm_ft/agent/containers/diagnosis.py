@@ -9,8 +9,8 @@ from typing import Any
 OLDEST_PYTHON = (3, 10)
 
 
-def check_compatibility(container_info: Mapping[str, Any], host_info: Mapping[str, Any]) -> str:
-    """Returns why ranks cannot run in a container, or ''. Both arguments come from `entrypoint.collect_info`."""
+def check_compatibility(container_info: Mapping[str, Any], host_info: Mapping[str, Any]) -> str | None:
+    """Returns why ranks cannot run in a container, or None. Both arguments come from `entrypoint.collect_info`."""
     version = tuple(container_info["python"])
     if version < OLDEST_PYTHON:
         return f"the image's Python is {'.'.join(map(str, version))}, but slurm-ft needs 3.10 or newer"
@@ -18,7 +18,7 @@ def check_compatibility(container_info: Mapping[str, Any], host_info: Mapping[st
         return "the command ran outside a container, which happens when Slurm has no oci.conf"
     if container_info["shm"] != host_info["shm"]:
         return "the container does not share the host's /dev/shm, which ranks need to communicate"
-    return ""
+    return None
 
 
 KNOWN_ERRORS = (
@@ -38,6 +38,11 @@ def explain_start_failure(output: str, code: int) -> str:
     """Returns a one-line explanation of a failed container start, given the runtime's output and exit code."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     for pattern, meaning in KNOWN_ERRORS:
-        if match := next((line for line in lines if re.search(pattern, line)), ""):
-            return meaning + (re.sub(r"^(slurm-ft|Error|FATAL): +", "", match) if meaning[-2:] in ("", ": ") else "")
+        matches = [line for line in lines if re.search(pattern, line)]
+        if not matches:
+            continue
+        quotes_line = not meaning or meaning.endswith(": ")
+        if quotes_line:
+            return meaning + re.sub(r"^(slurm-ft|Error|FATAL): +", "", matches[0])
+        return meaning
     return lines[-1] if lines else f"the container runtime exited with code {code}"

@@ -138,8 +138,10 @@ class ContainerProcess:
         self._loop.remove_reader(connection)
         try:
             info = json.loads(connection.recv(MAX_PACKET_BYTES))
-            reason = check_compatibility(info, collect_info()) or self._apply_limits()
-            if not reason and self._request is not None:
+            reason = check_compatibility(info, collect_info())
+            if reason is None:
+                reason = self._apply_limits()
+            if reason is None and self._request is not None:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_PACKET_BYTES)
                 connection.send(self._request.serialize())
         except (OSError, ValueError) as error:
@@ -150,14 +152,14 @@ class ContainerProcess:
         else:
             self._on_ready(connection)
 
-    def _apply_limits(self) -> str:
-        """Puts the container under the job step's resource limits. Returns an error message, or ''."""
+    def _apply_limits(self) -> str | None:
+        """Puts the container under the job step's resource limits. Returns why that has failed, or None."""
         try:
             if self._leaves_cgroup:
                 cgroups.adopt(self.pid)
         except OSError as error:
             return f"cannot move the container into the job step's cgroup: {error}"
-        return ""
+        return None
 
     def _fail(self, reason: str) -> None:
         self._close_listener()

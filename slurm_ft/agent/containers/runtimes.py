@@ -69,9 +69,11 @@ def choose_runtime(image: str, requested: str, find: Callable[[str], str | None]
         requested = "oci"
     elif not requested and image.endswith(".sqsh"):
         requested = "pyxis"
-    for runtime in (requested,) if requested else ("apptainer", "podman"):
-        if path := next(filter(None, map(find, PROGRAMS[runtime])), None):
-            return runtime, path
+    runtimes = [requested] if requested else ["apptainer", "podman"]
+    for runtime in runtimes:
+        for program in PROGRAMS[runtime]:
+            if path := find(program):
+                return runtime, path
     missing = PROGRAMS[requested][0] if requested else "apptainer or podman"
     raise UsageError(
         f"cannot find {missing} on this node to run `{image}`",
@@ -109,17 +111,25 @@ def podman_prefix(
 
 
 def pyxis_options(image: str, binds: Sequence[Bind]) -> tuple[str, ...]:
-    """Returns srun's options for Pyxis. Enroot writes image names as `REGISTRY#IMAGE`, without `docker://`.
+    """Returns srun's options for Pyxis."""
+    mounts = ",".join(map(str, binds))
+    return (f"--container-image={_enroot_name(image)}", f"--container-mounts={mounts}", "--no-container-entrypoint")
+
+
+def _enroot_name(image: str) -> str:
+    """Returns an image's name as Enroot writes it: `REGISTRY#IMAGE`, without `docker://`.
 
     Pyxis looks in a registry for any name that does not start with `.` or `/`, so files get an absolute path.
     """
-    is_file = not image.startswith(REMOTE) and (image.endswith(".sqsh") or os.path.isfile(image))
-    name = str(Path(image).absolute()) if is_file else image.removeprefix(REMOTE)
-    registry, slash, rest = name.partition("/")
-    if image.startswith(REMOTE) and slash and ("." in registry or ":" in registry or registry == "localhost"):
-        name = f"{registry}#{rest}"
-    mounts = ",".join(map(str, binds))
-    return (f"--container-image={name}", f"--container-mounts={mounts}", "--no-container-entrypoint")
+    if not image.startswith(REMOTE):
+        is_file = image.endswith(".sqsh") or os.path.isfile(image)
+        return str(Path(image).absolute()) if is_file else image
+    name = image.removeprefix(REMOTE)
+    first, slash, rest = name.partition("/")
+    is_registry = "." in first or ":" in first or first == "localhost"
+    if slash and is_registry:
+        return f"{first}#{rest}"
+    return name
 
 
 def prepare_container(
@@ -138,8 +148,7 @@ def prepare_container(
     try:
         runtime, program = choose_runtime(image, spec.host.container_runtime, find)
         binds = collect_binds(spec, paths.root, cwd, scratch)
-        if problem := check_sources(binds):
-            raise UsageError(problem)
+        check_sources(binds)
         if runtime == "apptainer":
             return Container(apptainer_prefix(program, image, binds, platform))
         if runtime == "podman":

@@ -78,12 +78,14 @@ class WrappedZygote:
                 return request
 
     def _reap(self, ready: Collection[socket.socket]) -> None:
+        """Sends the exit codes of children to their stand-ins, and kills the children whose stand-in has died."""
         with contextlib.suppress(BlockingIOError):
             self._wakeup.recv(4096)
         for pid, connection in list(self._children.items()):
             ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             is_orphan = connection in ready
-            if is_orphan or (ended is not None and ended.si_status):
+            has_failed = ended is not None and ended.si_status != 0
+            if is_orphan or has_failed:
                 # Before reaping, while the PID cannot be reused. Its group does not exist until it has called setsid().
                 os.kill(pid, signal.SIGKILL)
                 with contextlib.suppress(ProcessLookupError):
@@ -99,7 +101,10 @@ class WrappedZygote:
                 self._children[pid] = None
 
     def _accept(self) -> dict[str, Any] | None:
-        """Returns the request in the child. Closing the connection makes the stand-in run its program itself."""
+        """Forks a child for a new stand-in. Returns its request in that child, and None in the zygote.
+
+        Closing the connection makes the stand-in run its program itself.
+        """
         connection, _ = self._listener.accept()
         descriptors: list[int] = []
         try:
@@ -117,13 +122,16 @@ class WrappedZygote:
         else:
             if not pid:
                 self._become(request, descriptors, connection, zygote)
-                return request if DRAWS_ONCE in sys.modules else {**request, "draws": 0}  # an import was unsafe
+                if DRAWS_ONCE not in sys.modules:  # an import was unsafe
+                    request["draws"] = 0
+                return request
             self._children[pid] = connection
         for descriptor in descriptors:
             os.close(descriptor)
         return None
 
-    def _find_difference(self, request: Mapping[str, Any], descriptors: Sequence[int]) -> str:
+    def _find_difference(self, request: Mapping[str, Any], descriptors: Sequence[int]) -> str | None:
+        """Returns the name of a property of the stand-in that a child could not take over, or None."""
         theirs = request["environment"]
         for name in sorted({*theirs, *self._environment}):
             is_reset = RANK_VARIABLES.fullmatch(name) or LATE_VARIABLES.fullmatch(name)
@@ -138,7 +146,9 @@ class WrappedZygote:
             if allowed != resource.RLIM_INFINITY and not 0 <= wanted <= allowed:
                 return "resource limit"
         clashes = self._opened_by_imports.intersection(request["descriptors"])
-        return "set of open files" if clashes or len(descriptors) != len(request["descriptors"]) else ""
+        if clashes or len(descriptors) != len(request["descriptors"]):
+            return "set of open files"
+        return None
 
     def _sockets(self) -> list[socket.socket]:
         return [self._agent, self._listener, self._wakeup, self._wakeup_writer, *filter(None, self._children.values())]
@@ -146,6 +156,7 @@ class WrappedZygote:
     def _become(
         self, request: Mapping[str, Any], descriptors: Sequence[int], connection: socket.socket, zygote: int
     ) -> None:
+        """Gives a newly forked child the stand-in's files, variables, limits and signal settings."""
         die_with_parent(zygote)()
         os.setsid()
         signal.set_wakeup_fd(-1)
@@ -170,10 +181,11 @@ class WrappedZygote:
 
     def _adopt_environment(self, theirs: Mapping[str, str]) -> None:
         """Takes the stand-in's variables, and keeps those that the imports have set."""
-        before = self._environment
-        set_by_imports = {
-            name: value for name, value in os.environ.items() if value != before.get(name) == theirs.get(name)
-        }
+        set_by_imports = {}
+        for name, value in os.environ.items():
+            before = self._environment.get(name)
+            if value != before and theirs.get(name) == before:
+                set_by_imports[name] = value
         os.environ.clear()
         os.environ.update({**theirs, **set_by_imports})
         _show_attempt()

@@ -67,21 +67,19 @@ class UnsafeImport(Exception):
 def preload(steps: Sequence[str], rejected: Sequence[int]) -> None:
     """Runs the steps, or raises UnsafeImport. `rejected` has the indexes that raised it in earlier tries."""
     gc.disable()  # Collections find almost nothing here, and cost a tenth of the time that importing torch takes.
-    unknown: set[str] = set()
-    replaced: dict[str, str | None] = {}
+    unknown: set[str] = set()  # the steps `?NAME` and `?` so far
+    replaced: dict[str, str | None] = {}  # the earlier values of the variables that steps have set
     for index, step in enumerate(steps):
-        name, equals, value = step.partition("=")
         if step.startswith("["):
             search_path.adopt(*json.loads(step))
-        elif equals:
-            variable = name.removesuffix("?")
-            replaced.setdefault(variable, os.environ.get(variable))
-            if variable == name or variable not in os.environ:
-                os.environ[variable] = value
+        elif "=" in step:
+            _set_variable(step, replaced)
         elif step.startswith("?"):
             unknown.add(step)
-        elif _worth_trying(steps, index, rejected) and (reason := _import(step, unknown)):
-            raise UnsafeImport(index, f"importing {step.replace(':', '.')} {reason}")
+        elif _worth_trying(steps, index, rejected):
+            hazard = _import(step, unknown)
+            if hazard is not None:
+                raise UnsafeImport(index, f"importing {step.replace(':', '.')} {hazard}")
     for name, original in replaced.items():  # the program sets them itself
         os.environ.pop(name, None)
         if original is not None:
@@ -91,18 +89,36 @@ def preload(steps: Sequence[str], rejected: Sequence[int]) -> None:
     gc.enable()
 
 
+def _set_variable(step: str, replaced: dict[str, str | None]) -> None:
+    """Runs a step `NAME=VALUE` or `NAME?=VALUE`, and notes the variable's first value in `replaced`."""
+    name, _, value = step.partition("=")
+    is_default = name.endswith("?")
+    variable = name.removesuffix("?")
+    replaced.setdefault(variable, os.environ.get(variable))
+    if is_default:
+        os.environ.setdefault(variable, value)
+    else:
+        os.environ[variable] = value
+
+
 def _worth_trying(steps: Sequence[str], index: int, rejected: Sequence[int]) -> bool:
-    """After an unsafe import only torch is tried: other packages tend to share the cause, and each try is slow."""
-    earlier = [steps[other] for other in rejected if other <= index]
-    return not earlier or (_is_torch(steps[index]) and not any(map(_is_torch, earlier)))
+    """Returns whether to run an import step.
+
+    After an unsafe import only torch is tried: other packages tend to share the cause, and each try is slow.
+    """
+    unsafe = [steps[other] for other in rejected if other <= index]
+    if not unsafe:
+        return True
+    torch_was_unsafe = any(map(_is_torch, unsafe))
+    return _is_torch(steps[index]) and not torch_was_unsafe
 
 
 def _is_torch(step: str) -> bool:
     return re.match(r"torch\b", step) is not None
 
 
-def _import(step: str, unknown: set[str]) -> str:
-    """Runs an import step. Returns why forking is no longer safe, or ''."""
+def _import(step: str, unknown: set[str]) -> str | None:
+    """Runs an import step. Returns why forking is no longer safe, or None."""
     module, _, name = step.partition(":")
     count = len(sys.modules)
     threads = set(threading.enumerate())
@@ -126,7 +142,10 @@ def _import(step: str, unknown: set[str]) -> str:
         return f"starts a thread ({started.pop().name})"
     if gpu_queries.is_answer_kept():
         return "keeps the properties of a GPU"
-    return "initializes a GPU" if len(sys.modules) != count and _gpu_initialized() else ""
+    has_loaded_modules = len(sys.modules) != count
+    if has_loaded_modules and _gpu_initialized():
+        return "initializes a GPU"
+    return None
 
 
 @contextlib.contextmanager

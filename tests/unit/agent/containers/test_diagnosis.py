@@ -41,7 +41,7 @@ def test_runtime_output_is_explained_in_one_line(printed: str, expected: str) ->
 def test_incompatible_containers_are_rejected() -> None:
     here = {"python": [3, 11], "shm": 5, "files": "mnt:[1]"}
     valid = {"python": [3, 10], "shm": 5, "files": "mnt:[2]"}
-    assert check_compatibility(valid, here) == ""
+    assert check_compatibility(valid, here) is None
     assert check_compatibility(valid | {"python": [3, 8]}, here).startswith("the image's Python is 3.8")
     assert "does not share the host's /dev/shm" in check_compatibility(valid | {"shm": 6}, here)
     assert "oci.conf" in check_compatibility(valid | {"files": "mnt:[1]"}, here)

@@ -21,7 +21,8 @@ from slurm_ft.core.move_state import Method
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
-from slurm_ft.observe.incidents import IncidentTracker, Vote
+from slurm_ft.observe.incident_tracker import IncidentTracker
+from slurm_ft.observe.incidents import Vote
 from slurm_ft.observe.lost_updates import LostUpdateCounter
 from slurm_ft.observe.pace import StepPace
 from slurm_ft.observe.transfers import Transfers

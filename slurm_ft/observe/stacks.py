@@ -22,21 +22,32 @@ TAIL_BYTES = 1 << 20
 
 def newest_stacks(paths: RunPaths, replica: int) -> list[str]:
     """Returns the latest stack dump of each of a replica's ranks, each under a heading."""
+    own_logs = [log for log in logs.available(paths) if log.replica == replica]
     by_rank: dict[int, list[str]] = {}
-    for log in reversed([log for log in logs.available(paths) if log.replica == replica]):
-        if log.rank not in by_rank and (lines := last_stacks(read_log(log.path, -TAIL_BYTES).splitlines())):
-            by_rank[log.rank] = [f"rank {log.rank}, attempt {log.attempt}:", *lines, ""]
+    for log in reversed(own_logs):
+        if log.rank in by_rank:
+            continue
+        dump = last_stacks(read_log(log.path, -TAIL_BYTES).splitlines())
+        if dump:
+            by_rank[log.rank] = [f"rank {log.rank}, attempt {log.attempt}:", *dump, ""]
     return [line for rank in sorted(by_rank) for line in by_rank[rank]]
 
 
 def last_stacks(lines: Sequence[str]) -> list[str]:
     """Returns the last stack dump in `lines`, or an empty list."""
-    last = list[str]()
-    block = list[str]()
+    dump: list[str] = []
+    is_in_dump = False
     for line in lines:
-        if STACK_HEADER.fullmatch(line) or (block and (not line or line.startswith("  "))):
-            block.append(line)
-        elif block:
-            last = block
-            block = []
-    return block or last
+        if is_in_dump and continues_dump(line):
+            dump.append(line)
+        elif STACK_HEADER.fullmatch(line):
+            dump = [line]
+            is_in_dump = True
+        else:
+            is_in_dump = False
+    return dump
+
+
+def continues_dump(line: str) -> bool:
+    """Returns whether a line may be a part of a stack dump: a blank line, a frame or a header."""
+    return not line or line.startswith("  ") or STACK_HEADER.fullmatch(line) is not None

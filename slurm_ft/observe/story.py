@@ -1,4 +1,4 @@
-"""The words in which all views tell of a failure: its cause, its consequence and how it has ended."""
+"""Describes a failure in the same words for all views: its cause, its consequence and how it has ended."""
 
 from __future__ import annotations
 
@@ -20,26 +20,38 @@ TRACEBACK_LINES = 40
 
 def cause(incident: Incident) -> str:
     """Returns what has failed, and where."""
-    is_refusal = incident.cause == REFUSED  # its node is not at fault
-    names_node = incident.host in text.words(incident.what)
-    where = f" on {incident.host}" if incident.host and not names_node and not is_refusal else ""
-    if where and ": " in incident.what:  # it would read as a part of the exception's message
-        where = f" ({where.lstrip()})"
-    return f"{incident.what}{where}{' (injected)' if incident.injected else ''}"
+    message = incident.what
+    if _needs_node_name(incident):
+        has_exception = ": " in incident.what  # the node would read as a part of its message
+        message += f" (on {incident.host})" if has_exception else f" on {incident.host}"
+    if incident.injected:
+        message += " (injected)"
+    return message
 
 
-def consequence(incident: Incident) -> str:
-    return incident.consequence and f"as a result, {incident.consequence}"
+def _needs_node_name(incident: Incident) -> bool:
+    if not incident.host or incident.cause == REFUSED:  # a refusal is no fault of the node
+        return False
+    return incident.host not in text.words(incident.what)
+
+
+def consequence(incident: Incident) -> str | None:
+    """Returns what the failure has caused in another rank, if that is known."""
+    if not incident.consequence:
+        return None
+    return f"as a result, {incident.consequence}"
 
 
 def outcome(incident: Incident) -> str:
-    seconds = incident.recovery_seconds
-    if incident.outcome == "healed" and seconds is not None and not incident.recovered_in:
-        return f"recovered in {text.span(seconds)}"
+    """Returns how the incident has ended, with the duration of a recovery within its job."""
+    has_recovered_in_job = incident.outcome == "healed" and not incident.recovered_in
+    if has_recovered_in_job and incident.recovery_seconds is not None:
+        return f"recovered in {text.span(incident.recovery_seconds)}"
     return incident.outcome_description
 
 
 def last(incidents: Sequence[Incident]) -> Incident | None:
+    """Returns the most recent of the incidents, which are in the order of their detection."""
     # A lost node is dated from its last heartbeat, which may precede the replica's previous failure.
     newest = {incident.replica: incident for incident in incidents}
     return max(reversed(newest.values()), key=lambda incident: incident.failed, default=None)
@@ -47,10 +59,14 @@ def last(incidents: Sequence[Incident]) -> Incident | None:
 
 def outcome_lines(status: RunStatus, end_reason: str) -> list[str]:
     """Returns how the latest job has ended and why the next one waits, as far as that applies."""
-    subject = "the last job ended with " if status.queued else ""
-    is_mesh = status.is_mesh or bool(status.roles)
-    end = "" if status.ended is None else subject + describe_end(status.ended, end_reason, is_mesh)
-    return [text.clean(line) for line in (describe_queue(status), end) if line]
+    lines = []
+    queue = describe_queue(status)
+    if queue:
+        lines.append(queue)
+    if status.ended is not None:
+        end = describe_end(status.ended, end_reason, is_mesh=status.is_mesh or bool(status.roles))
+        lines.append(f"the last job ended with {end}" if status.queued else end)
+    return [text.clean(line) for line in lines]
 
 
 def last_failure_json(ledger: Ledger) -> dict[str, Any] | None:
@@ -69,77 +85,97 @@ def last_failure_lines(ledger: Ledger) -> list[str]:
 
 
 def heading(ordinal: str, incident: Incident, ledger: Ledger) -> str:
-    names_replica = len(ledger.state.replicas) > 1 and incident.replica >= 0
-    return with_role(f"{ordinal} failure" + (f" of replica {incident.replica}" if names_replica else ""), incident.role)
+    """Returns a title such as `first failure of replica 2`."""
+    title = f"{ordinal} failure"
+    if len(ledger.state.replicas) > 1 and incident.replica >= 0:
+        title += f" of replica {incident.replica}"
+    return with_role(title, incident.role)
 
 
 def failures_of(replica: int, ledger: Ledger) -> list[Incident]:
     """Returns the replica's incidents in the latest job, without a rehearsal."""
-    return [
-        incident
-        for incident in ledger.incidents.of_job
-        if incident.replica == replica and incident.failure and not incident.what.startswith(REHEARSAL)
-    ]
+    own = [incident for incident in ledger.incidents.of_job if incident.replica == replica]
+    return [incident for incident in own if incident.failure and not incident.what.startswith(REHEARSAL)]
 
 
 def notable_failures(replica: int, ledger: Ledger) -> list[tuple[str, Incident]]:
     """Returns the replica's first failure in the latest job and, if its cause differs, its last, with headings."""
     failures = failures_of(replica, ledger)
-    notable = [(heading("first", incident, ledger), incident) for incident in failures[:1]]
-    if failures and cause(failures[-1]) != cause(failures[0]):
-        notable.append((heading("last", failures[-1], ledger), failures[-1]))
+    if not failures:
+        return []
+    first = failures[0]
+    latest = failures[-1]
+    notable = [(heading("first", first, ledger), first)]
+    if cause(latest) != cause(first):
+        notable.append((heading("last", latest, ledger), latest))
     return notable
 
 
 def failure_lines(title: str, incident: Incident) -> list[str]:
     """Returns the cause of a failure, its explanation, its consequence and the path of its log."""
-    has_attempt = incident.failure is not None and incident.failure.attempt  # that of a node or a launch has none
-    when = f", attempt {incident.attempt}" if has_attempt else ""
-    details = filter(None, (incident.explanation, consequence(incident), incident.log and f"log: {incident.log}"))
-    return [text.clean(f"{title}: {cause(incident)}{when}"), *(f"  {text.clean(line)}" for line in details)]
+    headline = f"{title}: {cause(incident)}"
+    if incident.failure is not None and incident.failure.attempt:  # that of a node or a launch has none
+        headline += f", attempt {incident.attempt}"
+    details = [incident.explanation, consequence(incident)]
+    if incident.log:
+        details.append(f"log: {incident.log}")
+    return [text.clean(headline), *(f"  {text.clean(line)}" for line in details if line)]
 
 
 def traceback_lines(incident: Incident) -> list[str]:
+    """Returns the end of the incident's traceback, indented."""
     lines = incident.traceback.rstrip().splitlines()
-    omitted = [f"  ... {len(lines) - TRACEBACK_LINES} lines omitted"] if len(lines) > TRACEBACK_LINES else []
-    return omitted + ["  " + text.clean(line.replace("\t", "    ")) for line in lines[-TRACEBACK_LINES:]]
+    output = []
+    if len(lines) > TRACEBACK_LINES:
+        output.append(f"  ... {len(lines) - TRACEBACK_LINES} lines omitted")
+    for line in lines[-TRACEBACK_LINES:]:
+        output.append("  " + text.clean(line.replace("\t", "    ")))
+    return output
 
 
 def is_superseded(incident: Incident, ledger: Ledger) -> bool:
     """Returns whether the replica has recovered and then failed differently, so that this output would mislead."""
     failures = failures_of(incident.replica, ledger)
-    return incident.outcome == "healed" and bool(failures) and cause(failures[-1]) != cause(incident)
+    if incident.outcome != "healed" or not failures:
+        return False
+    return cause(failures[-1]) != cause(incident)
 
 
-def mpi_hint(ledger: Ledger) -> str:
+def mpi_hint(ledger: Ledger) -> str | None:
     """Repeats the warning about mpi4py if the program has failed in this job, perhaps because of that."""
-    failures = [each for each in ledger.incidents.of_job if not each.injected]
-    if any(each.cause == REFUSED for each in failures):  # a refusal has its own hint
-        return ""
-    return ledger.training.warnings.get(MPI_WARNING, "") if failures else ""
+    causes = {incident.cause for incident in ledger.incidents.of_job if not incident.injected}
+    if not causes or REFUSED in causes:  # a refusal has its own hint
+        return None
+    return ledger.training.warnings.get(MPI_WARNING)
 
 
 def given_up_lines(replica: int, ledger: Ledger) -> list[str]:
     """Returns the failures of a replica that has not recovered, with their tracebacks."""
     lines = []
     for title, incident in notable_failures(replica, ledger):
-        if incident.cause != REFUSED or incident.what not in ledger.end_reason:
-            lines += ["", *failure_lines(title, incident)]
-            lines += [f"  {outcome(incident)}"] if is_superseded(incident, ledger) else traceback_lines(incident)
+        is_told_by_run_end = incident.cause == REFUSED and incident.what in ledger.end_reason
+        if is_told_by_run_end:
+            continue
+        lines += ["", *failure_lines(title, incident)]
+        if is_superseded(incident, ledger):
+            lines.append(f"  {outcome(incident)}")
+        else:
+            lines += traceback_lines(incident)
     return lines
 
 
 def incident_json(incident: Incident) -> dict[str, Any]:
-    return {
+    """Returns an incident as it appears in the output of `--json`."""
+    fields = {
         "replica": None if incident.replica < 0 else incident.replica,
-        **({"role": incident.role} if incident.role else {}),
+        "role": incident.role,
         "rank": incident.rank,
         "attempt": incident.attempt,
         "host": incident.host,
         "what": incident.what,
         "cause": incident.cause,
         "consequence": incident.consequence,
-        **({"explanation": incident.explanation} if incident.explanation else {}),
+        "explanation": incident.explanation,
         "injected": incident.injected,
         "failed": text.iso(incident.failed),
         "stages": {name: text.rounded(incident.stages[name]) for name in STAGES if name in incident.stages},
@@ -147,9 +183,13 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
         "outcome": incident.outcome,
         "why": incident.why,
-        **({"recovered_in": incident.recovered_in} if incident.recovered_in else {}),
+        "recovered_in": incident.recovered_in,
         "survivor_commits": incident.survivor_commits,
         "survivor_lost_steps": incident.lost,
         "log": incident.log,
         "traceback": incident.traceback,
     }
+    for optional in ("role", "explanation", "recovered_in"):
+        if not fields[optional]:
+            del fields[optional]
+    return fields

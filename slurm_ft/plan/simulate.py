@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import run_end
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import FACTOR
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, SPARE, Replica, RunState, State
 from slurm_ft.core.timeouts import torchft_defaults
+from slurm_ft.core.training_hangs import FACTOR
 from slurm_ft.errors import EXIT_LAUNCH
 
 SIMULATED = 32

@@ -6,12 +6,12 @@ import math
 from collections.abc import Callable
 
 from slurm_ft.core import notes
-from slurm_ft.core.hangs import hang_timeout
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
 from slurm_ft.core.state import FINAL, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import GRACE_FACTOR, HANG_AFTER
+from slurm_ft.core.training_hangs import hang_timeout
 
 LOSS_INTERVAL = 600.0
 """Seconds between two alerts about the loss, which may flap."""

@@ -43,24 +43,28 @@ class FailureDetector:
         clock: Clock,
     ) -> None:
         self._paths = paths
+        self._policy = spec.policy
         self._supervisor = supervisor
         self._peers = peers
         self._training = training
         self._hangs = hangs
         self._clock = clock
-        state = supervisor.get_state
+        self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
+
+        # The detectors. The public ones also get messages from other parts of the controller.
+        get_state = supervisor.get_state
         record = supervisor.record
         interval = peers.heartbeat_interval
-        self.divergence = DivergenceDetector(paths.rank_log, spec, interval, state, record)
+        self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
-        self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
-        self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
         self.hang_reports = HangReports(paths, supervisor)
         self.votes = FailedVotes()
-        self._policy = spec.policy
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self.waits = QuorumWaits(spec.policy, supervisor, training, hangs)
+        self._stragglers = StragglerDetector(spec.policy.slow_after, get_state, record)
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
+
+    # Inputs
 
     def on_ranks_started(self, replica: Replica) -> None:
         self._hangs.started(replica.id)
@@ -76,38 +80,49 @@ class FailureDetector:
         self._hangs.reset_timers(time.monotonic())
 
     def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat, now: float) -> None:
+        """Passes each part of an agent's heartbeat to the detector that needs it."""
         self._hangs.waits(peer.replica, peer.index, message.get("waits", 0))
         self._stragglers.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
         replica = self._supervisor.state.replicas[peer.replica]
-        idle_nodes = self._training.progress.of(replica.id).idle_nodes
+        progress = self._training.progress
+        idle_nodes = progress.of(replica.id).idle_nodes
         idle_nodes.discard(peer.index)
-        if message.get("attempt") == replica.attempt and message.get("outside_training"):
+        if message.get("attempt") != replica.attempt:
+            return
+
+        if message.get("outside_training"):
             idle_nodes.add(peer.index)
-        # Such a replica has stalled in a training step, where a hung rank may spin.
-        is_stalled = self._training.progress.is_left_behind(replica, self._supervisor.state)
-        if message.get("attempt") == replica.attempt and message.get("works") and not is_stalled:
+        # A replica that is left behind has stalled in a training step, where a hung rank may spin.
+        if message.get("works") and not progress.is_left_behind(replica, self._supervisor.state):
             self._hangs.worked(replica.id, now)
             self._alerts.worked(replica.id, now)
-        if message.get("attempt") == replica.attempt and replica.state is State.RUNNING:
+        if replica.state is State.RUNNING:
             self._on_startup(replica, peer.index, message.get("startup"))
-        if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:
+        elif replica.state is State.TRAINING:
             self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
-            if self._training.progress.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
+            if progress.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
                 self._hangs.optimizer_stepped(replica.id, now)
-        if message.get("attempt") == replica.attempt and self._training.uses_torchft(replica.id):
+        if self._training.uses_torchft(replica.id):
             self.waits.on_heartbeat(replica, peer.index, message, now)
 
     def _on_startup(self, replica: Replica, index: int, startup: protocol.Startup | None) -> None:
-        self._hangs.startups.record(replica.id, index, startup["idle"] if startup else None)
-        if startup and startup["slow"] and self._slow_attempts.get(replica.id) != replica.attempt:
+        """Records for how long a starting node has been idle, and reports a slow start once per attempt."""
+        idle_seconds = startup["idle"] if startup else None
+        self._hangs.startups.record(replica.id, index, idle_seconds)
+        if not startup or not startup["slow"]:
+            return
+        if self._slow_attempts.get(replica.id) != replica.attempt:
             self._slow_attempts[replica.id] = replica.attempt
-            seconds = self._clock() - replica.since
-            subject = f"replica {replica.id}" if len(self._supervisor.state.replicas) > 1 else "the program"
-            text = f"{subject} has not started to train after {seconds:.0f} s"
-            if startup["idle"] is not None:
-                logs = self._paths.rank_log(replica.id, replica.attempt, 0).parent
-                text += f"; the stacks of its ranks are in {logs}"
-            self._supervisor.record(Kind.NOTE, replica.id, text=text)
+            self._report_slow_start(replica, has_stacks=idle_seconds is not None)
+
+    def _report_slow_start(self, replica: Replica, has_stacks: bool) -> None:
+        seconds = self._clock() - replica.since
+        subject = f"replica {replica.id}" if len(self._supervisor.state.replicas) > 1 else "the program"
+        text = f"{subject} has not started to train after {seconds:.0f} s"
+        if has_stacks:
+            logs = self._paths.rank_log(replica.id, replica.attempt, 0).parent
+            text += f"; the stacks of its ranks are in {logs}"
+        self._supervisor.record(Kind.NOTE, replica.id, text=text)
 
     def on_weights(self, replica: int, report: protocol.Weights, now: float) -> None:
         if report["attempt"] == self._supervisor.state.replicas[replica].attempt:
@@ -133,7 +148,10 @@ class FailureDetector:
         self.waits.activities.clear()
         self.missing_ranks.reset_timers()
 
+    # Checks
+
     def check(self, now: float) -> None:
+        """Runs all detectors. Each sees the state after the findings of the previous ones."""
         self._check_links(now)
         self._check_hangs(now)
         self._check_own_errors()
@@ -141,11 +159,9 @@ class FailureDetector:
         self._check_missing_ranks(now)
         self.divergence.check(now)
         self._stragglers.check(self._clock())
-        for kind, replica, data in nonfinite.check(self._supervisor.state, self._clock()):
-            self._supervisor.record(kind, replica, **data)
+        self._check_gradients()
         self._alerts.check(self._supervisor.state, self._training.progress, now)
-        if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
-            self._supervisor.record(Kind.NOTE, **note)
+        self._check_failed_votes()
 
     def _check_links(self, now: float) -> None:
         self.links.check(now)
@@ -168,10 +184,12 @@ class FailureDetector:
             self._record_failure(replica, rank, message, **details)
 
     def _check_own_errors(self) -> None:
+        """Fails the replicas whose own error keeps the sync steps from committing."""
         state = self._supervisor.state
         for number, error in self.votes.to_restart(state, self._policy).items():
             details = FailureDetails(age=self._clock() - error.first, signature=error.kind)
-            if (step := self._training.progress.of(number).step) is not None:
+            step = self._training.progress.of(number).step
+            if step is not None:
                 details["train_step"] = step
             what = f"its own error keeps failing the sync steps: {error.text}"
             self._record_failure(state.replicas[number], error.rank, what, **details)
@@ -181,11 +199,25 @@ class FailureDetector:
             host = replica.hosts[rank // replica.ranks_per_host]
             self._record_failure(replica, rank, f"rank {rank} has no process on {host}, and no exit was reported")
 
+    def _check_gradients(self) -> None:
+        for kind, replica, data in nonfinite.check(self._supervisor.state, self._clock()):
+            self._supervisor.record(kind, replica, **data)
+
+    def _check_failed_votes(self) -> None:
+        is_reported = bool(self._training.progress.failed_votes)
+        note = self.votes.check(self._supervisor.state, is_reported, self._clock())
+        if note:
+            self._supervisor.record(Kind.NOTE, **note)
+
     def _record_failure(
         self, replica: Replica, rank: int | None, message: str, **extra: Unpack[FailureDetails]
     ) -> None:
         self._training.sample(replica.id, last=True)
-        knows_node = rank is not None or len(replica.hosts) == 1
-        host = replica.hosts[(rank or 0) // replica.ranks_per_host] if knows_node else ""
+        if rank is not None:
+            host = replica.hosts[rank // replica.ranks_per_host]
+        elif len(replica.hosts) == 1:
+            host = replica.hosts[0]
+        else:
+            host = ""  # unknown
         failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, what=message, **extra)
         self._supervisor.record(Kind.RANK_FAILED, replica.id, **failure)

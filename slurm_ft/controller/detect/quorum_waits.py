@@ -34,10 +34,11 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes, phases, vote_errors
 from slurm_ft.core.events import Kind
-from slurm_ft.core.hangs import FACTOR, HangDetector, is_finishing
+from slurm_ft.core.hangs import HangDetector, is_finishing
 from slurm_ft.core.ranges import to_ranges
 from slurm_ft.core.spec import Lighthouse, Policy
 from slurm_ft.core.state import Replica, RunState
+from slurm_ft.core.training_hangs import FACTOR
 from slurm_ft.wire.protocol import Confirm, Heartbeat, SyncFailed
 
 MIN_WAIT = 60.0

@@ -7,11 +7,14 @@ from dataclasses import replace
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, hang_timeout, hanging, startup_limit, stuck_at_start
+from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.saves import PendingSave
+from slurm_ft.core.startup_hangs import stuck_at_start
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.timeouts import GRACE_FACTOR, startup_limit
+from slurm_ft.core.training_hangs import FACTOR, hang_timeout, hanging
 from slurm_ft.core.writes import Writes
 
 
@@ -173,14 +176,14 @@ def test_no_hang_below_min_replicas() -> None:
 
 def test_zero_disables_detection() -> None:
     detector = HangDetector(0.0, min_replicas=1)
-    detector._step_times = {0: StepTimes(0.0)}
+    detector._timers.step_times = {0: StepTimes(0.0)}
     assert list(detector.find(run(State.TRAINING, State.RUNNING), RunProgress(), 1e6, 1e6)) == []
 
 
 def test_detector_reports_the_stalled_replica() -> None:
     detector = HangDetector(HANG_AFTER, min_replicas=1)
     state = run(State.TRAINING, State.TRAINING)
-    detector._step_times = {0: step_times(*(t / 10 for t in range(250))), 1: step_times(0.0, 0.1, 0.2, 0.3)}
+    detector._timers.step_times = {0: step_times(*(t / 10 for t in range(250))), 1: step_times(0.0, 0.1, 0.2, 0.3)}
     ((number, seconds, _),) = detector.find(state, RunProgress(), 25.0, 25.0)
     assert (number, round(seconds, 1)) == (1, 24.7)
 
@@ -189,7 +192,7 @@ def test_one_of_the_stalled_holders_is_spared_until_its_peer_has_healed():
     detector = HangDetector(HANG_AFTER, min_replicas=1, outage_timeout=100.0)
     first, second, joiner = run(State.TRAINING, State.TRAINING, State.RUNNING).replicas
     state = RunState((replace(first, committed=9), replace(second, committed=9), joiner), uses_torchft=True)
-    detector._step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.1, 0.2, 0.3)}
+    detector._timers.step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.1, 0.2, 0.3)}
     detector.waits(2, 0, 1)
     assert [number for number, _, _ in detector.find(state, RunProgress(), 25.0, 25.0)] == [0]
     state = state.with_replica(replace(first, state=State.CLEARING))
@@ -205,7 +208,7 @@ def test_a_stalled_replica_blocks_a_stop_only_until_its_checkpoint_is_being_writ
     save = PendingSave("of-the-stop", due=60.0, why="stop", attempts={0: 0, 1: 0})
     state = run(State.TRAINING, State.TRAINING)
     state = replace(state, uses_torchft=True, stop="requested", save=save, writes=Writes(open=(write,)))
-    detector._step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.0, 0.1, 0.2)}
+    detector._timers.step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.0, 0.1, 0.2)}
     detector.waits(0, 0, 1)
     assert [number for number, _, _ in detector.find(state, RunProgress(), 55.0, 55.0)] == hung
 
@@ -213,7 +216,7 @@ def test_a_stalled_replica_blocks_a_stop_only_until_its_checkpoint_is_being_writ
 def test_a_long_wait_for_a_quorum_is_no_hang_when_it_ends():
     detector = HangDetector(HANG_AFTER, min_replicas=1)
     state = run(State.TRAINING, State.RUNNING)
-    detector._step_times = {0: step_times(0.0, 0.1, 0.2)}
+    detector._timers.step_times = {0: step_times(0.0, 0.1, 0.2)}
     detector.waits(0, 0, 1)
     detector.waits(1, 0, 1)
     assert not list(detector.find(state, RunProgress(), 25.0, 25.0))
@@ -225,8 +228,8 @@ def test_a_long_wait_for_a_quorum_is_no_hang_when_it_ends():
 def test_peer_waiting_for_a_quorum_counts_as_progressing() -> None:
     detector = HangDetector(HANG_AFTER, min_replicas=1)
     state = run(State.TRAINING, State.TRAINING, State.RUNNING)
-    detector._step_times = {0: StepTimes(0.0), 1: StepTimes(0.1)}
-    for step_times in detector._step_times.values():
+    detector._timers.step_times = {0: StepTimes(0.0), 1: StepTimes(0.1)}
+    for step_times in detector._timers.step_times.values():
         step_times.moved(1.0)
         step_times.moved(1.1)
     assert list(detector.find(state, RunProgress(), 25.0, 25.0)) == []
@@ -248,9 +251,9 @@ def test_a_replica_waits_for_a_quorum_when_all_its_ranks_do() -> None:
     detector = HangDetector(HANG_AFTER, min_replicas=1)
     one, other = (Replica(id=n, hosts=("a", "b"), ranks_per_host=2, state=State.TRAINING) for n in (0, 1))
     for replica in (0, 1):
-        detector._step_times[replica] = StepTimes(0.0)
-        detector._step_times[replica].moved(1.0)
-        detector._step_times[replica].moved(1.1)
+        detector._timers.step_times[replica] = StepTimes(0.0)
+        detector._timers.step_times[replica].moved(1.0)
+        detector._timers.step_times[replica].moved(1.1)
         detector.waits(replica, 0, 2)
     detector.waits(0, 1, 2)
     detector.waits(1, 1, 1)  # one of its ranks hangs
@@ -264,7 +267,9 @@ def test_deadlock_restarts_the_first_replica_to_stall() -> None:
     for others in (State.RUNNING, State.TRAINING):
         detector = HangDetector(HANG_AFTER, min_replicas=2)
         state = run(State.TRAINING, others, others)
-        detector._step_times = {r.id: StepTimes(float(r.id)) for r in state.replicas if r.state is State.TRAINING}
+        detector._timers.step_times = {
+            r.id: StepTimes(float(r.id)) for r in state.replicas if r.state is State.TRAINING
+        }
         training = RunProgress()
         assert list(detector.find(state, training, late - 2, late - 2)) == []
         ((number, seconds, _),) = detector.find(state, training, late + 2, late + 2)
@@ -276,7 +281,7 @@ def test_deadlock_restarts_the_first_replica_to_stall() -> None:
 def test_timers_reset_when_a_quorum_is_possible_again() -> None:
     detector = HangDetector(HANG_AFTER, min_replicas=2)
     late = GRACE_FACTOR * HANG_AFTER + 1
-    detector._step_times = {0: StepTimes(0.0)}
+    detector._timers.step_times = {0: StepTimes(0.0)}
     assert list(detector.find(run(State.TRAINING, State.PARKED), RunProgress(), 1e5, 1e5)) == []
     both = run(State.TRAINING, State.RUNNING)
     assert list(detector.find(both, RunProgress(), 1e5 + 1, 1e5 + 1)) == []

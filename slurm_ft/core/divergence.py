@@ -165,23 +165,35 @@ class Comparison:
         Outliers are named only if all `running` ranks have reported.
         """
         for key, (since, fingerprints) in sorted(self._open.items()):
-            complete = len(fingerprints) >= len(running) and fingerprints.keys() >= set(running)
-            if now - since < self._wait and not complete:
+            is_complete = len(fingerprints) >= len(running) and fingerprints.keys() >= set(running)
+            if now - since < self._wait and not is_complete:
                 continue
             self._last = key
             self._open = {other: data for other, data in self._open.items() if other > key}
             if len(fingerprints) < 2:
                 continue
             _, step = key
-            result = compare(step, fingerprints)
-            if result is None:
-                self.equal_at = step
-                if known and fingerprints.keys() >= set(known.odd):  # the outliers took part, so they have healed
-                    return Divergence(step, odd=(), clear=True, within=False, equal_at=step)
-            elif complete and not (known and _explains(known, result, fingerprints)):
-                return replace(result, equal_at=self.equal_at)
-            elif known is None:  # the missing ranks might change the majority, so nobody is blamed
-                return replace(result, odd=tuple(sorted(fingerprints)), clear=False, equal_at=self.equal_at)
+            change = self._find_change(step, fingerprints, known, is_complete)
+            if change is not None:
+                return change
+        return None
+
+    def _find_change(
+        self, step: int, fingerprints: dict[RankId, Fingerprint], known: Divergence | None, is_complete: bool
+    ) -> Divergence | None:
+        """Compares the fingerprints of one sync step. Returns None if the result adds nothing to `known`."""
+        result = compare(step, fingerprints)
+        if result is None:
+            self.equal_at = step
+            if known and fingerprints.keys() >= set(known.odd):  # the outliers took part, so they have healed
+                return Divergence(step, odd=(), clear=True, within=False, equal_at=step)
+            return None
+        if is_complete:
+            if known and _explains(known, result, fingerprints):
+                return None
+            return replace(result, equal_at=self.equal_at)
+        if known is None:  # the missing ranks might change the majority, so nobody is blamed
+            return replace(result, odd=tuple(sorted(fingerprints)), clear=False, equal_at=self.equal_at)
         return None
 
 

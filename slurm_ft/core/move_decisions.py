@@ -198,11 +198,13 @@ def _start_next(
     """Starts a move off some of these nodes, or answers a request. Otherwise, it says why each replica stays."""
     requested = state.moves.requested
     owners = {host: replica.id for replica in state.replicas for host in replica.hosts}
-    if gone := tuple(host for host in hosts if host in requested and host not in owners):
+    gone = tuple(host for host in hosts if host in requested and host not in owners)
+    if gone:
         return EndMove(gone), {}  # a recovery has replaced them
 
+    affected = dict.fromkeys(owners[host] for host in hosts if host in owners)  # in the order of `hosts`
     reasons = {}
-    for number in dict.fromkeys(owners[host] for host in hosts if host in owners):
+    for number in affected:
         replica = state.replicas[number]
         own = {host: why for host, why in hosts.items() if host in replica.hosts}
         is_too_late = ending or replica.state in FINAL or _is_exiting(replica)
@@ -211,10 +213,11 @@ def _start_next(
             return plan, {}
         if isinstance(plan, Wait):
             reasons[number] = f"{_why(own)}; its move waits {plan.what}"
-        elif refused := tuple(host for host in own if host in requested):
+            continue
+        refused = tuple(host for host in own if host in requested)
+        if refused:  # the user waits for an answer, whereas an automatic move stays open
             return EndMove(refused, obstacle=plan), {}
-        else:
-            reasons[number] = f"{_why(own)}; training continues there: {plan.error}"
+        reasons[number] = f"{_why(own)}; training continues there: {plan.error}"
     return None, reasons
 
 

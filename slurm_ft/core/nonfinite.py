@@ -79,8 +79,8 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
     has_peers = len(state.replicas) > 1
     if not state.nonfinite or is_ending or not has_peers:
         return
-    times = {host: [t for t in entry.times if now - t < WINDOW] for host, entry in state.nonfinite.items()}
-    counts = [max(len(times.get(host, ())) for host in replica.hosts) for replica in state.replicas]
+    times = {host: _recent_times(entry, now) for host, entry in state.nonfinite.items()}
+    counts = [_highest_count(replica, times) for replica in state.replicas]
     typical = median(sorted(counts)[:-1])  # bad data and a diverging model affect all replicas alike
     for replica, count in zip(state.replicas, counts, strict=True):
         if count < REPEATS or replica.state not in RANKS_RUN:
@@ -88,18 +88,36 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
         if former := _replaced_nodes(replica, state, now):
             yield from _reinstate(former, replica, state)
             continue
-        # NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
-        host, *others = (host for host in replica.hosts if 2 * len(times.get(host, ())) > count)
-        stands_out = not others and count >= REPEATS * (1 + typical)
-        if not stands_out:
+        host = _only_affected_node(replica, count, times)
+        if host is None or count < REPEATS * (1 + typical):
             continue
         peers_had_time_to_report = now - times[host][REPEATS - 1] >= REPORT_DELAY
         if peers_had_time_to_report and _can_replace(replica, state):
-            rank = state.nonfinite[host].rank
-            what = f"rank {rank} repeatedly had {state.nonfinite[host].kind} gradients"
-            failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, nonfinite=True, what=what)
-            yield Kind.RANK_FAILED, replica.id, failure
+            yield Kind.RANK_FAILED, replica.id, _failure(replica, state.nonfinite[host])
             return
+
+
+def _recent_times(entry: NonFinite, now: float) -> list[float]:
+    return [t for t in entry.times if now - t < WINDOW]
+
+
+def _highest_count(replica: Replica, times: Mapping[str, list[float]]) -> int:
+    """Returns the number of non-finite gradients on the replica's worst node."""
+    return max(len(times.get(host, ())) for host in replica.hosts)
+
+
+def _only_affected_node(replica: Replica, count: int, times: Mapping[str, list[float]]) -> str | None:
+    """Returns the node that has had `count` such gradients, unless another has had more than half as many.
+
+    NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
+    """
+    affected = [host for host in replica.hosts if 2 * len(times.get(host, ())) > count]
+    return affected[0] if len(affected) == 1 else None
+
+
+def _failure(replica: Replica, entry: NonFinite) -> RankFailed:
+    what = f"rank {entry.rank} repeatedly had {entry.kind} gradients"
+    return RankFailed(attempt=replica.attempt, rank=entry.rank, host=entry.host, nonfinite=True, what=what)
 
 
 def _reinstate(hosts: list[str], replica: Replica, state: RunState) -> Iterator[Finding]:

@@ -55,7 +55,7 @@ class StartupHangs:
         members = progress.members
         peers_train = state.uses_torchft and any(r.state is State.TRAINING for r in state.replicas)
         joined = [r.id for r in starting if r.id in members and self._catches_up(r, now, wall)]
-        late = stuck_at_start({r.id: r.since for r in starting}, joined, peers_train, wall, limit)
+        behind_peers = stuck_at_start({r.id: r.since for r in starting}, joined, peers_train, wall, limit)
 
         for replica in starting:
             seconds = wall - replica.since
@@ -65,12 +65,25 @@ class StartupHangs:
             has_waited = now - self._timers.waited_at.get(replica.id, -math.inf) < limit
             may_idle = replica.id in members and (peers_train or has_waited)
             idle = None if may_idle else self._activity.idle_seconds(replica, starting)
-            message = f"hang: training did not start within {seconds:.0f} s"
-            if idle is None:
-                if replica.id in late:
-                    yield replica.id, seconds, message
-            elif idle >= limit and (replica.id in late or self._must_start(replica)):
-                yield replica.id, seconds, f"{message}, and no rank has computed, read or written for {idle:.0f} s"
+            message = self._judge(replica, seconds, idle, limit, is_behind_peers=replica.id in behind_peers)
+            if message is not None:
+                yield replica.id, seconds, message
+
+    def _judge(
+        self, replica: Replica, seconds: float, idle: float | None, limit: float, is_behind_peers: bool
+    ) -> str | None:
+        """Describes the hang of a replica whose start has taken longer than `limit`, or returns None if it may go on.
+
+        `idle` is the time for which no rank has worked, or None if that is unknown or proves nothing.
+        """
+        message = f"hang: training did not start within {seconds:.0f} s"
+        if idle is None:
+            return message if is_behind_peers else None
+        if idle < limit:
+            return None
+        if is_behind_peers or self._must_start(replica):
+            return f"{message}, and no rank has computed, read or written for {idle:.0f} s"
+        return None
 
     def _without_idle_time(self, replica: Replica) -> Replica:
         """Returns the replica as if it had started when it was last outside of the training, if that is later."""

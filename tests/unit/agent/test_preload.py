@@ -103,3 +103,8 @@ def test_own_modules_are_followed_in_order(steps, command):
 def test_path_entry_is_followed_unless_it_provides_packages(steps, file, expected):
     source = "from pathlib import Path\nsys.path.insert(0, str(Path(__file__).resolve().parent / 'lib'))\nimport model"
     assert steps(source, {"lib/model.py": "import trl", f"lib/{file}": ""}) == expected
+
+
+def test_own_module_may_extend_the_search_path(steps):
+    files = {"paths.py": "import sys\nsys.path.insert(0, 'vendor')", "vendor/helper.py": "import peft"}
+    assert steps("import paths, helper", files) == "peft"

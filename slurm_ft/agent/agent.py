@@ -495,6 +495,9 @@ class Agent:
                 self._start_attempt(message)
             case "clear":
                 self._spawn(self._clear(message["attempt"], message["grace"], message["stacks"]))
+            case "collect_records":
+                if message["attempt"] == self._attempt.number:
+                    self._attempt.positions.collect_after_timeout()
             case "shutdown":
                 self._on_shutdown(message)
             case "sigterm":
@@ -668,9 +671,9 @@ class Agent:
         self._to_clear = max(self._to_clear, attempt)
         if attempt == self._attempt.number:
             self._attempt.report_dying_ranks()
-            if hangs:
+            if hangs or self._attempt.positions.follows_timeout:
                 step_of = self._attempt.aggregator.step_of
-                positions = await self._attempt.positions.gather(self._ranks, step_of, self._files)
+                positions = await self._attempt.positions.gather(hangs, self._ranks, step_of, self._files)
                 self._link.report(positions)
         await self._cleaner.scan_shared_memory()
         if attempt < self._attempt.number:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -45,22 +46,51 @@ class PositionReport:
         self._timeout = min(COLLECT_TIMEOUT, agent_timeout / 3)
         self._records: dict[int, RankRecords] = {}
         self._complete: set[int] = set()  # the ranks that have also written their dumps
+        self._timed_out: set[int] = set()  # the ranks that have handed them over unasked, and are about to fail
+        self._deadline: float | None = None  # for the records; None until they are requested
+        self.follows_timeout = False
+
+    def collect_after_timeout(self) -> None:
+        """Asks for the records at once. `gather` follows when the attempt has failed."""
+        self.follows_timeout = True
+        self._request_records()
 
     def on_records(self, rank: int, packet: FlightRecords) -> None:
+        # With NCCL, a rank that has entered the collective late also times out. Its earlier records show the cause.
+        is_outdated = self._deadline is not None and time.monotonic() > self._deadline
+        if packet["timed_out"]:
+            self._timed_out.add(rank)
+        if is_outdated and rank in self._complete:
+            return
         self._records[rank] = packet["records"]
         if packet["complete"]:
             self._complete.add(rank)
+        else:
+            self._complete.discard(rank)
 
-    async def gather(self, ranks: Ranks, step_of: Callable[[int], int | None], files: IOThread) -> Positions:
-        """Has all ranks write their records and stacks, and returns the report for the controller."""
-        logs = ranks.log_by_rank
+    async def gather(
+        self, hangs: bool, ranks: Ranks, step_of: Callable[[int], int | None], files: IOThread
+    ) -> Positions:
+        """Has the ranks write their records and stacks, and returns the report for the controller.
+
+        `hangs` is False after a timeout. The ranks that have timed out then write no stacks, because the end of their
+        logs must show their error.
+        """
+        logs = {rank: log for rank, log in ranks.log_by_rank.items() if hangs or rank not in self._timed_out}
+        running = list(ranks.log_by_rank)
         for log in logs.values():
             log.add(STACKS_FOLLOW)  # tells the dumps from the program's own output
-        logs_by_pid = {pid: logs[rank] for rank, pid in ranks.pids.items()}
+        logs_by_pid = {pid: logs[rank] for rank, pid in ranks.pids.items() if rank in logs}
         # The records come first, because the signal wakes a frozen rank, which then releases the others.
-        await asyncio.gather(self._request_records(), stacks.dump_stacks(logs_by_pid))
+        self._request_records()
+        await asyncio.gather(self._wait_for_records(), stacks.dump_stacks(logs_by_pid))
         for rank in self._socket.ranks():  # the signal would kill a program that runs without the bootstrap
-            ranks.interrupt(STACKS_SIGNAL, rank)
+            # The signal can crash a rank whose threads run Python, as they do for the records or for a checkpoint.
+            is_collecting = rank in self._records and rank not in self._complete
+            if hangs and not is_collecting:
+                ranks.interrupt(STACKS_SIGNAL, rank)
+            elif rank in logs:
+                self._socket.send(rank, {"type": "show_stacks", "announced": True})
         await asyncio.sleep(STACK_DUMP_WAIT)
 
         async def read_dumps() -> dict[int, str]:
@@ -80,19 +110,21 @@ class PositionReport:
         return {
             "type": "positions",
             "attempt": self._attempt,
-            "ranks": [(rank, step_of(rank), *stacks.place_in(dumps.get(rank, ""))) for rank in logs],
+            "ranks": [(rank, step_of(rank), *stacks.place_in(dumps.get(rank, ""))) for rank in running],
             "records": list(self._records.items()),
             "workers": workers,
         }
 
-    async def _request_records(self) -> None:
-        """Asks the ranks for their records, except those that have handed them over when a collective timed out."""
-        for rank in self._reachable() - self._records.keys():
-            self._socket.send(rank, {"type": "dump_flight_records"})
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout):
-                while self._reachable() - self._complete:
-                    await asyncio.sleep(POLL_INTERVAL)
+    def _request_records(self) -> None:
+        if self._deadline is None:
+            self._deadline = time.monotonic() + self._timeout
+            for rank in self._reachable() - self._timed_out:
+                self._socket.send(rank, {"type": "dump_flight_records"})
+
+    async def _wait_for_records(self) -> None:
+        assert self._deadline is not None
+        while self._reachable() - self._complete and time.monotonic() < self._deadline:
+            await asyncio.sleep(POLL_INTERVAL)
 
     def _reachable(self) -> set[int]:
         return {rank for rank in self._socket.ranks() if can_answer(self._socket.attached_pid(rank))}

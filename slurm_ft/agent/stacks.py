@@ -23,8 +23,8 @@ from slurm_ft.util.processes import has_signal_handler, signal_main_thread
 PYSPY_TIMEOUT = 3.0
 """Seconds for py-spy to dump all ranks of a node, in parallel."""
 TAIL_BYTES = 1 << 18
-MAIN_THREAD = re.compile(r"^Current thread .*\n((?:  .*\n)+)", re.MULTILINE)
-"""The signal goes to the main thread, so that is the current one in faulthandler's output."""
+THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n((?:  .*\n)+)", re.MULTILINE)
+"""A stack in faulthandler's output, in which the main thread is the last."""
 FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 WAITING = re.compile(r"/torch/(distributed|autograd|nn/parallel|cuda)/|/torchft/")
 
@@ -54,8 +54,7 @@ def read_dumps(logs: Mapping[int, Path]) -> dict[int, str]:
 
 def place_in(dump: str) -> Place:
     """Returns the innermost frame of the main thread and, if that is a library's, the program's own call."""
-    thread = MAIN_THREAD.search(dump)
-    frames = FRAME.findall(thread[1]) if thread else []
+    frames = _main_thread(dump)
     frames = [frame for frame in frames if not WRAPPER.search(frame[0])] or frames
     if not frames:
         return Place()
@@ -66,6 +65,12 @@ def place_in(dump: str) -> Place:
         code += f" from {PurePath(own[0]).name}:{own[1]}"
     caller = next((frame[0] for frame in frames if "/slurm_ft/" not in frame[0]), file)  # slurm-ft wraps some of torch
     return Place(code, waits=WAITING.search(caller) is not None)
+
+
+def _main_thread(dump: str) -> list[tuple[str, str, str]]:
+    """Returns the file, line and function of each frame, from the innermost. Ignores the stacks of workers."""
+    threads = THREAD.findall(WORKER_HEADER.split(dump)[0])
+    return FRAME.findall(threads[-1]) if threads else []
 
 
 def waits_for_data(dump: str) -> bool:
@@ -111,10 +116,9 @@ def describe_workers(dump: str) -> str:
 
 def _place_of_worker(state: str, stack: str) -> str | None:
     """Returns where a worker is, or None if it waits for a task, or is no worker after all."""
-    thread = MAIN_THREAD.search(stack)
-    if thread is None:
+    frames = _main_thread(stack)
+    if not frames:
         return {"D": "blocked in the kernel, as by a file system", "T": "stopped by a signal"}.get(state, NO_STACK)
-    frames = FRAME.findall(thread[1])
     functions = [function for _, _, function in frames]
     if WORKER_LOOP not in functions:
         return None

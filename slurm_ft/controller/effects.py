@@ -84,9 +84,8 @@ class ClusterEffects:
 
     def clear_ranks(self, replica: Replica) -> None:
         hung = replica.failure is not None and replica.failure.hung
-        stacks = hung or self.failures.hang_reports.is_awaited(replica)
         self.peers.send_to_replica(
-            replica, {"type": "clear", "attempt": replica.attempt, "grace": self.policy.kill_grace, "stacks": stacks}
+            replica, {"type": "clear", "attempt": replica.attempt, "grace": self.policy.kill_grace, "stacks": hung}
         )
 
     def end_step(self, replica: Replica, grace: float) -> None:

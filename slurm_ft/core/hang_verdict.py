@@ -44,6 +44,7 @@ class Evidence:
         hosts: The node of each rank.
         records: The records of the ranks that have answered.
         running: The ranks that have not exited.
+        places: Where each rank is whose stack shows that it waits for other ranks.
         workers: For each rank that waits for its DataLoader, a description of the workers.
         stuck_after: The seconds after which an unfinished collective counts as stuck, and not as slow.
     """
@@ -51,6 +52,7 @@ class Evidence:
     hosts: Sequence[str]
     records: Mapping[int, RankRecords]
     running: Collection[int]
+    places: Mapping[int, str]
     workers: Mapping[int, str]
     stuck_after: float
 
@@ -60,7 +62,7 @@ class _Wait:
     """A collective that some ranks wait in, and the other members of its group."""
 
     collective: Collective
-    size: int
+    members: Sequence[int]
     waiting: list[int]
     entered: dict[int, Collective]  # those whose records of it differ if there is a mismatch
     missing: list[int]  # they have not entered it
@@ -83,15 +85,16 @@ def _judge_collectives(evidence: Evidence) -> str | None:
 
     # A rank that waits in a collective is late because of that one. A rank that waits in none is the cause.
     for wait in waits:
-        if idle := [rank for rank in wait.missing if _blocked_by(rank, evidence) is None]:
+        if idle := [rank for rank in wait.missing if _is_idle(rank, evidence)]:
             return _describe_missing(wait, idle, evidence)
     for wait in waits:
         if wait.silent:
-            return f"{_count_waiting(wait)} in {_name(wait.collective)}{_place(wait.collective)}"
+            return f"{_count_waiting(wait)} in {_name_with_group(wait, evidence)}{_place(wait.collective)}"
     for wait in waits:
         if not wait.missing and not wait.elsewhere:
-            stuck = f"{_name(wait.collective)}{_place(wait.collective)} is stuck"
-            return f"{stuck} although all its {wait.size} ranks have entered it, which points to the network or a GPU"
+            stuck = f"{_name_with_group(wait, evidence)}{_place(wait.collective)} is stuck"
+            entered = f"all its {len(wait.members)} ranks have entered it"
+            return f"{stuck} although {entered}, which points to the network or a GPU"
 
     # The ranks wait for each other in different groups. The larger party is more likely to be right.
     for wait in waits:
@@ -112,10 +115,28 @@ def _find_waits(evidence: Evidence) -> list[_Wait]:
     for rank in sorted(evidence.records):
         collective = None if rank in seen else _waits_in(rank, evidence)
         if collective is not None:
-            members = evidence.records[rank]["members"][collective["group"]] or range(len(evidence.hosts))
+            members = _members(collective["group"], rank, evidence)
             waits.append(_examine(collective, members, evidence))
             seen.update(waits[-1].waiting)
     return waits
+
+
+def _members(group: str, rank: int, evidence: Evidence) -> Sequence[int]:
+    """Returns the ranks of one of a rank's groups, or none if that is no group within the replica.
+
+    A rank may have destroyed its groups on its way out, but its peers still know them.
+    """
+    for records in (evidence.records[rank], *evidence.records.values()):
+        if group in records["members"]:
+            members = records["members"][group] or range(len(evidence.hosts))
+            if rank in members:
+                return members
+    return []
+
+
+def _is_idle(rank: int, evidence: Evidence) -> bool:
+    """Returns whether a rank waits for no other. Only its stack shows a send or a receive of gloo."""
+    return _blocked_by(rank, evidence) is None and rank not in evidence.places
 
 
 def _is_stuck(collective: Collective, evidence: Evidence) -> bool:
@@ -124,19 +145,17 @@ def _is_stuck(collective: Collective, evidence: Evidence) -> bool:
 
 def _oldest_stuck(rank: int, evidence: Evidence) -> Collective | None:
     """Returns the rank's oldest stuck operation within the replica, which may be a send or a receive."""
-    records = evidence.records[rank]
-    for collective in records["collectives"]:
-        if collective["group"] in records["members"] and _is_stuck(collective, evidence):
+    for collective in evidence.records[rank]["collectives"]:
+        if _is_stuck(collective, evidence) and _members(collective["group"], rank, evidence):
             return collective
     return None
 
 
 def _waits_in(rank: int, evidence: Evidence) -> Collective | None:
     """Returns the rank's oldest stuck collective within the replica. Sends and receives have no common number."""
-    records = evidence.records[rank]
-    for collective in records["collectives"]:
-        is_comparable = collective["number"] is not None and collective["group"] in records["members"]
-        if is_comparable and _is_stuck(collective, evidence):
+    for collective in evidence.records[rank]["collectives"]:
+        is_stuck_collective = collective["number"] is not None and _is_stuck(collective, evidence)
+        if is_stuck_collective and _members(collective["group"], rank, evidence):
             return collective
     return None
 
@@ -156,7 +175,7 @@ def _blocked_by(rank: int, evidence: Evidence) -> Collective | None:
 
 def _examine(collective: Collective, members: Sequence[int], evidence: Evidence) -> _Wait:
     """Sorts the members of a collective's group by how far they have come."""
-    wait = _Wait(collective, len(members), waiting=[], entered={}, missing=[], elsewhere=[], silent=[])
+    wait = _Wait(collective, members, waiting=[], entered={}, missing=[], elsewhere=[], silent=[])
     for rank in members:
         if rank not in evidence.records:
             wait.silent.append(rank)
@@ -203,11 +222,12 @@ def _describe_mismatch(wait: _Wait, evidence: Evidence) -> str | None:
 
 
 def _describe_missing(wait: _Wait, missing: Sequence[int], evidence: Evidence) -> str:
-    text = f"{_subject(missing, evidence)} never entered {_name(wait.collective)}"
+    text = f"{_subject(missing, evidence)} never entered {_name_with_group(wait, evidence)}"
     text += f", which {_count_waiting(wait)} in{_place(wait.collective)}"
     other = _blocked_by(missing[0], evidence)
     if other is None:
-        return text
+        place = evidence.places.get(missing[0])
+        return f"{text}; rank {missing[0]} waits in {place}" if place else text
     is_same_group = other["group"] == wait.collective["group"]
     group = "" if is_same_group else " of another group"
     return f"{text}; rank {missing[0]} waits in {_name(other)}{group}{_place(other)}"
@@ -259,6 +279,12 @@ def _name(collective: Collective) -> str:
     if collective["number"] is None:
         return collective["operation"]
     return f"{collective['operation']} {collective['number']}"
+
+
+def _name_with_group(wait: _Wait, evidence: Evidence) -> str:
+    if len(wait.members) == len(evidence.hosts):
+        return _name(wait.collective)
+    return f"{_name(wait.collective)} of {_subject(wait.members, evidence, with_hosts=False)}"
 
 
 def _call(collective: Collective) -> str:

@@ -63,7 +63,8 @@ def install(channel: progress.Channel) -> None:
 
 def _show_stacks(command: Any) -> None:
     """Writes the stacks of a rank that may be healthy. Unlike with STACKS_SIGNAL, the GIL keeps them from changing."""
-    os.write(2, b"slurm-ft: the training has not started yet; the stacks of this rank follow\n")
+    if not command.get("announced"):
+        os.write(2, b"slurm-ft: the training has not started yet; the stacks of this rank follow\n")
     faulthandler.dump_traceback(2, all_threads=True)
 
 

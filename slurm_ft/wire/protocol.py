@@ -527,6 +527,13 @@ class Clear(_Message):
     stacks: bool  # first dump their stacks and flight records, and report `Positions`
 
 
+class CollectRecords(_Message):
+    """Has the ranks dump their flight records, after a `CollectiveTimeout`. `Positions` follows at the `Clear`."""
+
+    type: Literal["collect_records"]
+    attempt: int
+
+
 class Shutdown(_Message):
     """Terminates the ranks, then the agent."""
 
@@ -537,9 +544,10 @@ class Shutdown(_Message):
 
 
 class ShowStacks(TypedDict):
-    """Makes a rank that is slow to start write its stacks to its log."""
+    """Makes a rank that may be running Python code write its stacks to its log."""
 
     type: Literal["show_stacks"]
+    announced: NotRequired[bool]  # the agent has written a line that introduces them; otherwise the start is slow
 
 
 class DumpFlightRecords(TypedDict):
@@ -696,6 +704,7 @@ Command = (
     | Identify
     | Start
     | Clear
+    | CollectRecords
     | Shutdown
     | Inject
     | StallLogs

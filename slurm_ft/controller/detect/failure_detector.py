@@ -57,7 +57,7 @@ class FailureDetector:
         interval = peers.heartbeat_interval
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
-        self.hang_reports = HangReports(paths, supervisor)
+        self.hang_reports = HangReports(paths, supervisor, peers)
         self.votes = FailedVotes()
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self.waits = QuorumWaits(spec.policy, supervisor, training, hangs)

@@ -45,12 +45,21 @@ def group_members() -> dict[str, list[int]]:
     return members
 
 
-def add_missing_groups(dump: dict[str, Any]) -> None:
-    """Lists the groups in a dump. torch's analyzer needs them, and gloo omits them before torch 2.16."""
-    groups = dump["pg_config"]
-    groups.pop("", None)
+def within_replica(dump: dict[str, Any]) -> dict[str, Any]:
+    """Returns a dump with the process groups of this replica alone, and with their ranks.
+
+    torch's analyzer fails on a group between replicas. It also needs the ranks, which gloo omits before torch 2.16.
+    """
+    groups = {name: group for name, group in dump["pg_config"].items() if not _is_between_replicas(name)}
+    entries = [entry for entry in dump["entries"] if not _is_between_replicas(entry["process_group"][0])]
     members = group_members()
     all_ranks = list(range(int(os.environ["WORLD_SIZE"])))
-    for name, description in {tuple(entry["process_group"]) for entry in dump["entries"]}:
+    for name, description in {tuple(entry["process_group"]) for entry in entries}:
         if name in members:
             groups.setdefault(name, {"name": name, "desc": description, "ranks": str(members[name] or all_ranks)})
+    return {**dump, "pg_config": groups, "entries": entries}
+
+
+def _is_between_replicas(group: str) -> bool:
+    """torchft names its NCCL groups after the quorum, and gives those of gloo no name."""
+    return not group or group.startswith("torchft_")

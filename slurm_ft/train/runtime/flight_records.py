@@ -14,6 +14,7 @@ import pickle
 import re
 import threading
 import time
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,7 +31,8 @@ COLLECT_TIMEOUT = 3.0
 """The most seconds that a failing rank, or an agent, waits for the records."""
 MAX_COLLECTIVES = 100
 """The most collectives in a summary, which must fit in a packet."""
-MAY_BE_TIMEOUT = re.compile(r"gloo|nccl|timed out|timeout", re.IGNORECASE)
+GLOO_ERROR = "gloo/transport"
+BACKEND_ERROR = re.compile(f"{GLOO_ERROR}|NCCL|collective operation timeout")
 VARIABLE_SIZES = re.compile(r"to_?all|^(gather|scatter)|sparse|coalesced")
 """The operations whose inputs may differ between the ranks."""
 
@@ -38,14 +40,29 @@ Entry = Mapping[str, Any]
 """One operation in a dump of the flight recorder."""
 
 
+_collecting = threading.Lock()
+_has_timed_out = threading.Event()
+
+
 def on_request(command: Mapping[str, Any]) -> None:
     """Answers the agent's command `dump_flight_records`."""
-    _collect(timed_out=False)
+    with _collecting:
+        if not _has_timed_out.is_set():  # the records from the moment of the timeout are the better ones
+            _collect(timed_out=False, last_has_failed=False)
 
 
-def after_timeout() -> None:
-    """Hands the records over unasked, because a rank whose collective has timed out may exit before the agent asks."""
-    collector = threading.Thread(target=_collect, args=(True,), name="slurm-ft flight records", daemon=True)
+def after_timeout(last_has_failed: bool = False) -> None:
+    """Hands the records over unasked, because a rank whose collective has timed out may exit before the agent asks.
+
+    `last_has_failed` corrects the records of gloo, to which a failed collective has finished before torch 2.16.
+    """
+
+    def collect() -> None:
+        with _collecting:
+            _collect(timed_out=True, last_has_failed=last_has_failed)
+
+    _has_timed_out.set()
+    collector = threading.Thread(target=collect, name="slurm-ft flight records", daemon=True)
     collector.start()
     collector.join(COLLECT_TIMEOUT)
 
@@ -56,13 +73,23 @@ def after_error(error: BaseException) -> None:
     With gloo, the first rank that times out closes its connections. The others then get the same error as after a
     peer's crash, and only the time that they have waited tells the two apart.
     """
-    causes = [cause for cause in _causes(error) if isinstance(cause, RuntimeError)]
-    if not any(MAY_BE_TIMEOUT.search(str(cause)) for cause in causes):
-        return
     with suppress_logged("the flight records are not kept", Exception):
+        causes = [cause for cause in _causes(error) if BACKEND_ERROR.search(str(cause))]
+        if not causes:
+            return
         dumps = _read(with_frames=False)
         if any(_has_waited_long(dump["entries"][-1]) for dump in dumps.values()):
-            after_timeout()
+            after_timeout(last_has_failed=_is_of_gloo_collective(causes[-1]))
+
+
+def _is_of_gloo_collective(error: BaseException) -> bool:
+    """Returns whether a collective has raised the error for sure. gloo does not record sends and receives."""
+    calls = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not calls or GLOO_ERROR not in str(error):
+        return False
+    file = calls[-1].co_filename
+    may_be_point_to_point = calls[-1].co_name in ("send", "recv", "monitored_barrier") or "/pipelining/" in file
+    return "/torch/" in file and not may_be_point_to_point
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -83,7 +110,7 @@ def _age(entry: Entry, now_ns: int) -> float:
     return float(now_ns - entry["time_created_ns"]) / 1e9
 
 
-def _collect(timed_out: bool) -> None:
+def _collect(timed_out: bool, last_has_failed: bool) -> None:
     """Sends a summary, writes the dumps, and sends the summary again with the program's lines.
 
     The first summary stands if the rest is too slow: torch imports its compiler to resolve the lines, and the file
@@ -93,45 +120,66 @@ def _collect(timed_out: bool) -> None:
     with suppress_logged("the flight records are incomplete", Exception):
         dumps = _read(with_frames=False)
         if dumps:
-            records = summarize(dumps, flight_recorder.group_members(), timed_out)
+            members = flight_recorder.group_members()
+            records = summarize(dumps, members, last_has_failed)
             progress.send("flight_records", records=records, timed_out=timed_out, complete=False)
             if os.environ.get("TORCH_INCLUDE_STACK_TRACE") != "0":
                 dumps = _read(with_frames=True)
-                records = summarize(dumps, flight_recorder.group_members(), timed_out)
+                records = summarize(dumps, members, last_has_failed)
             _write(dumps)
     progress.send("flight_records", records=records, timed_out=timed_out, complete=True)
 
 
 def _read(with_frames: bool) -> dict[str, dict[str, Any]]:
     """Returns the dump of each backend that has recorded something."""
-    dumps = {backend: pickle.loads(data) for backend, data in flight_recorder.dump(with_frames).items()}
-    return {backend: dump for backend, dump in dumps.items() if dump.get("entries")}
+    dumps = {}
+    for backend, data in flight_recorder.dump(with_frames).items():
+        dump = pickle.loads(data)
+        if dump.get("entries"):
+            dumps[backend] = {**dump, "entries": _of_current_groups(dump["entries"])}
+    return dumps
+
+
+def _of_current_groups(entries: Sequence[Entry]) -> list[Entry]:
+    """Drops the entries of earlier groups. After a second `init_process_group`, names and numbers start over."""
+    last_number: dict[str, int] = {}
+    first_index: dict[str, int] = {}
+    for index, entry in enumerate(entries):
+        group = entry["process_group"][0]
+        if entry["collective_seq_id"] < last_number.get(group, 0):
+            first_index[group] = index
+        last_number[group] = entry["collective_seq_id"]
+    return [entry for index, entry in enumerate(entries) if index >= first_index.get(entry["process_group"][0], 0)]
 
 
 def _write(dumps: Mapping[str, dict[str, Any]]) -> None:
     """Writes one folder for each backend, because torch's analyzer takes all files of a folder for ranks."""
     attempt = Path(os.environ[env.RUN], "replicas", os.environ[env.REPLICA], f"attempt_{os.environ[env.ATTEMPT]}")
     for backend, dump in dumps.items():
-        flight_recorder.add_missing_groups(dump)
+        for_analyzer = flight_recorder.within_replica(dump)
+        if not for_analyzer["entries"]:
+            continue
         folder = attempt / "flight_records" / backend
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / f"rank_{os.environ['RANK']}").write_bytes(pickle.dumps(dump))
+        (folder / f"rank_{os.environ['RANK']}").write_bytes(pickle.dumps(for_analyzer))
 
 
-def summarize(dumps: Mapping[str, Mapping[str, Any]], members: Mapping[str, list[int]], timed_out: bool) -> RankRecords:
+def summarize(
+    dumps: Mapping[str, Mapping[str, Any]], members: Mapping[str, list[int]], last_has_failed: bool
+) -> RankRecords:
     """Returns the few collectives of each group that show how far this rank has come, oldest first.
 
     Args:
         dumps: The dump of each backend.
         members: The ranks of each process group within the replica, by its name. Empty for a group of all ranks.
-        timed_out: Whether the last collective has failed. Before torch 2.16, gloo records that like a success.
+        last_has_failed: Whether the last collective has failed, although its record may say that it has finished.
     """
     now_ns = time.time_ns()
     collectives: list[Collective] = []
     for backend, dump in dumps.items():
         collectives += _collectives(backend, dump["entries"], now_ns)
     collectives.sort(key=lambda collective: -collective["seconds"])
-    if timed_out and all(collective["finished"] for collective in collectives):
+    if last_has_failed and all(collective["finished"] for collective in collectives):
         collectives[-1]["finished"] = False
 
     by_group: dict[tuple[str, str, bool], list[Collective]] = {}

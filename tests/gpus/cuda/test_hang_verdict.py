@@ -37,6 +37,7 @@ def test_no_rank_is_blamed_for_a_stuck_gpu(rig):
     assert verdicts(rig, "backend") == [hung_collectives.ALL_ENTERED % hung_collectives.PLACES["count"]]
 
 
-def test_timeout_names_the_rank(rig):
-    rig.variables["TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"] = "1000"
-    assert verdicts(rig, "sleep", "timeout", options=()) == expected(rig, "sleep")
+@pytest.mark.parametrize("fault", ["sleep", "late"])
+def test_timeout_names_the_rank(rig, fault):
+    rig.variables["TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"] = "4000"
+    assert verdicts(rig, fault, "timeout", options=()) == expected(rig, fault)

@@ -62,6 +62,10 @@ def train():
             block_backend()
         if now == "sleep" and rank == 2:
             time.sleep(3600)
+        if now == "late" and rank == 2:  # it goes on once it has been asked for its records
+            while not list(Path(os.environ["SLURM_FT_RUN"]).glob("replicas/0/*/flight_records/*/rank_2")):
+                time.sleep(0.1)
+            time.sleep(1)
         if now == "freeze" and rank == 2:
             os.kill(os.getpid(), 19)
         if now == "operation" and rank == 2:
@@ -80,7 +84,8 @@ if __name__ == "__main__":
     try:
         train()
     finally:
-        dist.destroy_process_group() if "destroy" in options else None
+        if "destroy" in options:
+            dist.destroy_process_group()
 """
 
 PLACES = {
@@ -95,6 +100,7 @@ MISMATCH = (
 VERDICTS = {
     "skip": MISSING + "; rank 2 waits in all_reduce 6 of another group ({gradient})",
     "sleep": MISSING,
+    "late": MISSING,
     "operation": MISMATCH % "broadcast on 1 Float ({broadcast})",
     "size": MISMATCH % "all_reduce on 64 Float ({size})",
     "worker": MISSING + "; rank 2 on {host} waits for its DataLoader, with a worker in __getitem__ ({read})",

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from slurm_ft.core.events import Kind
+from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from tests.processes.local import hung_collectives
 from tests.processes.local.running import run_command
 
@@ -57,9 +58,12 @@ def test_no_rank_is_blamed_if_all_have_entered(run):
     assert verdicts(run) == [hung_collectives.ALL_ENTERED % hung_collectives.PLACES["block"]]
 
 
-def test_timeout_names_the_rank(run):
-    train(run, "sleep", "timeout", options=())
-    assert verdicts(run) == [expected(run, "sleep")]
+@pytest.mark.parametrize("fault", ["sleep", "worker"])
+def test_timeout_names_the_rank(run, fault):
+    train(run, fault, "timeout", "destroy", options=())
+    assert verdicts(run) == [expected(run, fault)]
+    assert "in train" in run.log(0, 1, rank=2)
+    assert STACKS_FOLLOW not in run.log(0, 1, rank=0)
     assert not run.events(Kind.HANG_LOCATED)
     assert len(list(run.paths.root.glob("replicas/0/attempt_1/flight_records/gloo/*"))) == 3
 

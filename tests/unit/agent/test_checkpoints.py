@@ -71,7 +71,8 @@ def test_other_checkpoints_do_not_close_a_request(node, other):
 
 
 def test_packets_of_ranks_are_declared():
-    declared = {get_args(each.__annotations__["kind"])[0] for each in get_overloads(rank_packets.Send.__call__)}
+    overloads = get_overloads(rank_packets.Send.__call__)
+    declared = {kind for each in overloads for kind in get_args(each.__annotations__["kind"])}
     source = "".join(path.read_text() for path in Path(slurm_ft.train.__file__).parent.rglob("*.py"))
     sent = set(re.findall(r'(?:(?:channel|agent|progress)\.| )send\(\s*"(\w+)"', source))
     assert "checkpoint" in sent and sent <= declared

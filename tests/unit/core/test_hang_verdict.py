@@ -1,10 +1,13 @@
 """The verdict on a hang, from the ranks' flight records."""
 
+import pickle
+import sys
 import time
 
 import pytest
 
 from slurm_ft.core.hang_verdict import Evidence, judge
+from slurm_ft.train.patches import flight_recorder
 from slurm_ft.train.runtime import flight_records
 
 HOSTS = ["a", "a", "b", "b"]
@@ -32,7 +35,7 @@ def entry(number, operation="all_reduce", group="0", done=False, size=8, age=100
     }
 
 
-def verdict(*ranks, groups=None, running=range(4), workers=None, timed_out=()):
+def verdict(*ranks, groups=None, running=range(4), workers=None, timed_out=(), places=None, destroyed=()):
     """`ranks` has the entries of each rank, or None if it has not answered."""
     records = {}
     for rank, entries in enumerate(ranks):
@@ -42,8 +45,9 @@ def verdict(*ranks, groups=None, running=range(4), workers=None, timed_out=()):
         for each in entries:
             dumps.setdefault(each["profiling_name"].partition(":")[0], {"entries": []})["entries"].append(each)
         members = {"0": [], "1": []} | {name: group for name, group in (groups or {}).items() if rank in group}
+        members = {"0": []} if rank in destroyed else members
         records[rank] = flight_records.summarize(dumps, members, rank in timed_out)
-    return judge(Evidence(HOSTS, records, running, workers or {}, stuck_after=30))
+    return judge(Evidence(HOSTS, records, running, places or {}, workers or {}, stuck_after=30))
 
 
 def test_hosts_that_have_run_ahead_wait_in_the_first_missed_collective():
@@ -68,7 +72,7 @@ def test_dead_link_in_a_subgroup_blames_none_of_the_ranks_that_it_delays():
     everybody = [entry(5)]
     pair = [entry(4, done=True), entry(9, group="pair", line=2)]
     found = verdict(everybody, everybody, pair, pair, groups={"pair": [2, 3]})
-    assert found == f"all_reduce 9 (train.py:2) {NETWORK.format(2)}"
+    assert found == f"all_reduce 9 of ranks 2-3 (train.py:2) {NETWORK.format(2)}"
 
 
 def test_stuck_gpu_whose_host_has_stopped_earlier_is_no_skipped_collective():
@@ -147,25 +151,60 @@ def test_failed_gloo_collective_is_not_taken_for_finished():
     assert found == "rank 3 on b never entered all_reduce 5, which 3 ranks wait in (train.py:1)"
 
 
+def test_rank_in_a_receive_of_gloo_is_not_the_culprit():
+    waits = [entry(5, backend="gloo")]
+    places = {2: "recv (distributed_c10d.py:9) from train.py:3"}
+    assert verdict(waits, waits, [], [], places=places).startswith("rank 3 on b never entered all_reduce 5")
+    assert verdict(waits, waits, [], waits, places=places).endswith(f"; rank 2 waits in {places[2]}")
+
+
+def test_peers_know_the_groups_that_a_failing_rank_has_destroyed():
+    found = verdict([], [], [entry(5, group="pair")], [], groups={"pair": [2, 3]}, destroyed=[2])
+    assert found == "rank 3 on b never entered all_reduce 5 of ranks 2-3, which rank 2 waits in (train.py:1)"
+
+
+def test_records_from_before_a_second_init_process_group_are_dropped(monkeypatch):
+    entries = [entry(1, done=True), entry(7, group="1"), entry(2, done=True), entry(1)]
+    monkeypatch.setattr(flight_recorder, "dump", lambda with_frames: {"nccl": pickle.dumps({"entries": entries})})
+    assert flight_records._read(with_frames=False) == {"nccl": {"entries": [entries[1], entries[3]]}}
+
+
+def test_dump_for_the_analyzer_has_the_groups_of_the_replica_with_their_ranks(monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr(flight_recorder, "group_members", lambda: {"0": []})
+    entries = [entry(1), entry(1, group=""), entry(1, group="torchft_quorum_1_rank_1")]
+    dump = flight_recorder.within_replica({"entries": entries, "pg_config": {"": {}, "torchft_quorum_1_rank_1": {}}})
+    assert dump == {"entries": entries[:1], "pg_config": {"0": {"name": "0", "desc": "", "ranks": "[0, 1]"}}}
+
+
 def test_workers_are_named_without_any_collective():
     found = verdict([], [], [], [], workers={3: "with a worker in read (data.py:3)", 1: "whose workers are idle"})
     assert found == "rank 1 on a waits for its DataLoader, whose workers are idle; the same wait holds up rank 3 on b"
 
 
+TIMED_OUT = "[gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 600000ms for recv operation"
+CLOSED = "[gloo/transport/tcp/pair.cc:553] Connection closed by peer"
+C10D = "/env/torch/distributed/distributed_c10d.py"
+
+
 @pytest.mark.parametrize(
-    ("message", "age", "collects"),
+    ("message", "file", "function", "age", "last_has_failed"),
     [
-        ("[gloo/transport] Timed out waiting 600000ms for recv operation", 600, True),
-        ("[gloo/transport] Connection closed by peer", 590, True),
-        ("[gloo/transport] Connection closed by peer", 5, False),
-        ("shapes cannot be multiplied", 600, False),
+        (TIMED_OUT, C10D, "all_reduce", 600, [True]),
+        (CLOSED, C10D, "all_reduce", 590, [True]),
+        (CLOSED, C10D, "all_reduce", 5, []),
+        (TIMED_OUT, C10D, "recv", 600, [False]),
+        (TIMED_OUT, "train.py", "wait_for_irecv", 600, [False]),
+        ("Watchdog caught collective operation timeout", C10D, "all_reduce", 600, [False]),
+        ("DataLoader timed out after 500 seconds", "/env/torch/utils/data/dataloader.py", "_get_data", 600, []),
     ],
 )
-def test_only_a_timeout_makes_a_failing_rank_hand_over_its_records(monkeypatch, message, age, collects):
+def test_only_a_timeout_makes_a_rank_hand_over_its_records(monkeypatch, message, file, function, age, last_has_failed):
     calls = []
     monkeypatch.setattr(flight_records, "_read", lambda with_frames: {"gloo": {"entries": [entry(1, age=age)]}})
-    monkeypatch.setattr(flight_records, "after_timeout", lambda: calls.append(message))
-    error = SystemExit(1)
-    error.__context__ = RuntimeError(message)
-    flight_records.after_error(error)
-    assert bool(calls) is collects
+    monkeypatch.setattr(flight_records, "after_timeout", lambda last_has_failed: calls.append(last_has_failed))
+    program = f"def {function}(): raise RuntimeError({message!r})\ntry: {function}()\nexcept RuntimeError: exit(1)"
+    with pytest.raises(SystemExit) as raised:
+        exec(compile(program, file, "exec"), {"exit": sys.exit})
+    flight_records.after_error(raised.value)
+    assert calls == last_has_failed

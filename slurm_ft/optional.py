@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -107,18 +108,21 @@ def apply_preset(command: list[str], identity: str) -> list[str]:
     return start.prepare(command, identity)
 
 
-# In the controller
+# In the controller and the head
+
+JOURNAL = "slurm_ft.train.single_replica.journal"
 
 
 def import_journal() -> None:
     """Imports the journal in advance, if it is installed. When a run has to read it, the file system may hang."""
     if SINGLE_REPLICA.is_present():
-        importlib.import_module("slurm_ft.train.single_replica.journal")
+        importlib.import_module(JOURNAL)
 
 
 def read_journal_entry(folder: Path) -> JournalEntry | None:
     """Reads the entry of a training that has stored a state in `folder`. Returns None if it has none."""
-    SINGLE_REPLICA.require()
+    if JOURNAL not in sys.modules:  # or an outage of the file system with the code would look like a missing part
+        SINGLE_REPLICA.require()
     from slurm_ft.train.single_replica.journal import JournalEntry
 
     return JournalEntry.read(folder)

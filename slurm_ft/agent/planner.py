@@ -112,7 +112,8 @@ class Planner:
             mesh = retry(read_json, self.paths.mesh_files(os.environ).mesh)
             return mesh_worker_steps(replica.command[3:], mesh["worker"]["sys_path"])
         environ = {**os.environ, **replica.environment}
-        scan = functools.partial(modules_to_preload, replica.command, environ, has_keeper=replica.keeper != "off")
+        may_keep = replica.keeper != "off" or not self.lighthouse  # without torchft, `keep` chooses a store itself
+        scan = functools.partial(modules_to_preload, replica.command, environ, may_keep=may_keep)
         return with_present_names(pin_preload(self.paths.pinned, scan)) if replica.pin_files else scan()
 
     def learning_environment(self) -> dict[str, str] | None:

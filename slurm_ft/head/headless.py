@@ -7,6 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Unpack
 
+from slurm_ft import optional
 from slurm_ft.controller.checkpoints.held_states import RunSituation, Write, reach_keepers, survey, write_patience
 from slurm_ft.core.event_data import JitEnded, JitOutcome
 from slurm_ft.core.events import Event, Kind
@@ -19,6 +20,8 @@ from slurm_ft.run_folder.paths import RunPaths
 POLL_INTERVAL = 0.1
 TRIES = 3
 """Ranks may still be training, and overwrite a snapshot while it is being written."""
+
+optional.import_journal()  # by the end of the job, the installation may be unavailable or replaced
 
 
 def store_held_states(paths: RunPaths, policy: Policy) -> None:

@@ -85,9 +85,21 @@ def test_import_error_in_a_present_part_is_not_hidden(monkeypatch, function):
         function()
 
 
+def test_journal_is_read_while_the_installation_is_unavailable(monkeypatch, tmp_path):
+    optional.import_journal()
+    monkeypatch.setattr(optional.Part, "is_present", lambda part: False)
+    assert optional.read_journal_entry(tmp_path) is None
+
+
+def test_head_imports_the_journal_at_its_start():
+    program = f"import sys, slurm_ft.head.session; assert {optional.JOURNAL!r} in sys.modules"
+    result = call(PACKAGE, sys.executable, "-c", program)
+    assert result.returncode == 0, result.stderr
+
+
 def test_titan_preloads_keep_only_with_a_keeper():
     assert preload.KEEP_MODULE not in preload.modules_to_preload(("titan",))
-    assert preload.KEEP_MODULE in preload.modules_to_preload(("titan",), has_keeper=True)
+    assert preload.KEEP_MODULE in preload.modules_to_preload(("titan",), may_keep=True)
 
 
 def test_pickled_result_of_restore_keeps_its_path():

@@ -43,11 +43,11 @@ def host_has_gpu() -> bool:
 
 
 def modules_to_preload(
-    command: Sequence[str], environ: Mapping[str, str] = os.environ, has_keeper: bool = False
+    command: Sequence[str], environ: Mapping[str, str] = os.environ, may_keep: bool = False
 ) -> tuple[str, ...]:
     """Returns the steps for the zygote of a command (see preloader.py), or () if a zygote would not help."""
     if command[0] == "titan":
-        return _titan_modules(has_keeper)
+        return _titan_modules(may_keep)
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:
@@ -60,11 +60,11 @@ def modules_to_preload(
     return (*scan.steps, *_implied_modules(scan))
 
 
-def _titan_modules(has_keeper: bool) -> tuple[str, ...]:
+def _titan_modules(may_keep: bool) -> tuple[str, ...]:
     from slurm_ft.train import titan
 
     modules = list(titan.PRELOAD)
-    if has_keeper:
+    if may_keep:
         modules.insert(modules.index("datasets"), KEEP_MODULE)  # before the packages that may be unsafe to fork
     return tuple(modules)
 

@@ -71,8 +71,7 @@ class Standbys:
         self._starts = Counter[str]()
 
     async def run(self, state: Callable[[], RunState], hold_reason: Callable[[], str | None]) -> None:
-        """Launches missing standby agents one at a time, while the run is in a steady state and launches are not on
-        `hold_reason`."""
+        """Launches missing standby agents one at a time, while the run is steady and launches are not on hold."""
         while self._mode != "off":
             await asyncio.sleep(LAUNCH_INTERVAL)
             current = state()

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from slurm_ft.train import keep, kept
+from slurm_ft.train import keep
+from slurm_ft.train.runtime import automatic
 from slurm_ft.train.single_replica.state.rank_state import RankState
 
 GENERATORS = {
@@ -19,7 +20,7 @@ GENERATORS = {
 
 @pytest.mark.parametrize("kind", GENERATORS)
 def test_generator_in_extra_is_restored(kind, monkeypatch):
-    monkeypatch.setattr(kept.automatic, "script_keeps_state", False)
+    monkeypatch.setattr(automatic, "script_keeps_state", False)
     generator = GENERATORS[kind](1)
     model = torch.nn.Linear(1, 1)
     state = keep(model, torch.optim.SGD(model.parameters()), extra={"rng": generator}, mode="off", environ={})

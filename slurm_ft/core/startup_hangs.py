@@ -54,7 +54,9 @@ class StartupHangs:
         limit = self._startup_timeout or startup_limit(self._timers.hang_after, state.longest_startup)
         members = progress.members
         peers_train = state.uses_torchft and any(r.state is State.TRAINING for r in state.replicas)
-        joined = [r.id for r in starting if r.id in members and self._catches_up(r, now, wall)]
+        with_manager = [r for r in starting if r.id in members]
+        self._record_waits(with_manager, now)
+        joined = [r.id for r in with_manager if self._catches_up(r, now, wall)]
         behind_peers = stuck_at_start({r.id: r.since for r in starting}, joined, peers_train, wall, limit)
 
         for replica in starting:
@@ -97,11 +99,15 @@ class StartupHangs:
             return False
         return replica.attempt > 1 or self._startup_timeout > 0
 
+    def _record_waits(self, replicas: Iterable[Replica], now: float) -> None:
+        """Notes which of these replicas are waiting for a quorum, or voting in vain."""
+        for replica in replicas:
+            if self._timers.all_ranks_wait(replica) or self._timers.is_voting(replica.id, now):
+                self._timers.waited_at[replica.id] = now
+
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
         """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
         timers = self._timers
-        if timers.all_ranks_wait(replica) or timers.is_voting(replica.id, now):
-            timers.waited_at[replica.id] = now
         active_at = timers.waited_at.get(replica.id, -math.inf)
         if times := timers.step_times.get(replica.id):
             active_at = max(active_at, times.moved_at)

@@ -1,7 +1,7 @@
 """Detects hung replicas from their progress and that of their peers.
 
-A replica can hang during its training (training_hangs.py), before its first progress (startup_hangs.py), or after some
-of its ranks have exited (this file).
+A replica can hang during its training (training_watch.py), while its peers need it to save for a stop (stop_hangs.py),
+before its first progress (startup_hangs.py), or after some of its ranks have exited (this file).
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
 it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
@@ -25,8 +25,9 @@ from slurm_ft.core.startup_hangs import StartupHangs
 from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.stop_hangs import blocking_stop
 from slurm_ft.core.timeouts import GRACE_FACTOR
-from slurm_ft.core.training_hangs import TrainingHangs
+from slurm_ft.core.training_watch import TrainingWatch
 
 FINISHING_HINT = f'; if the script has more to do after its training, call report_phase("{AFTER_TRAINING}") first'
 
@@ -62,9 +63,10 @@ class HangDetector:
         self.startups = StartupActivity()
         self.pauses = SharedPauses()
         self._hang_after = hang_after
+        self._save_within = save_within
         self._restarts_unreported = restarts_unreported
         self._timers = HangTimers(hang_after)
-        self._training = TrainingHangs(self._timers, self.pauses, min_replicas, outage_timeout, save_within)
+        self._training = TrainingWatch(self._timers, self.pauses, min_replicas, outage_timeout)
         self._startup = StartupHangs(self._timers, self.startups, startup_timeout)
         self._reporting: set[int] = set()  # the replicas that report training steps or commits
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
@@ -159,7 +161,9 @@ class HangDetector:
         for number in exempt & self._timers.step_times.keys():
             self._timers.step_times[number].moved_at = now  # the timeout starts when the phase ends
 
-        hung = self._training.find(state, progress, exempt, now, wall)
+        hung = self._training.check(state, progress, exempt, now)
+        if not hung:
+            hung = blocking_stop(state, self._timers, self._save_within, now, wall)
         for number, seconds in self._find_stuck_at_exit(state, now):
             if number not in hung and number not in exempt:
                 message = f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"

@@ -14,7 +14,7 @@ from slurm_ft.core.startup_hangs import stuck_at_start
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import GRACE_FACTOR, startup_limit
-from slurm_ft.core.training_hangs import FACTOR, hang_timeout, hanging
+from slurm_ft.core.training_hangs import FACTOR, Stall, StallLimits, at_fault_alone, at_fault_among_peers, hang_timeout
 from slurm_ft.core.writes import Writes
 
 
@@ -28,6 +28,27 @@ def step_times(*moves: float) -> StepTimes:
 
 NOBODY = frozenset[int]()
 STEADY = tuple(float(t) for t in range(11))
+
+
+def hanging(
+    times: dict[int, StepTimes],
+    training: frozenset[int],
+    stepless: frozenset[int],
+    alone: bool,
+    now: float,
+    hang_after: float,
+    waiting: frozenset[int] = NOBODY,
+) -> dict[int, float]:
+    """Returns the replicas of `training` that are at fault, each with the seconds since its last progress."""
+    stalls = [
+        Stall(
+            r, times[r], now - times[r].moved_at, is_stepless=r in stepless, is_waiting=r in waiting, is_awaited=False
+        )
+        for r in training
+    ]
+    limits = StallLimits(hang_after, times.values())
+    suspects = at_fault_alone(stalls, limits) if alone else at_fault_among_peers(stalls, limits, bool(waiting), now)
+    return {stall.replica: stall.seconds for stall in suspects}
 
 
 def test_stalled_replica_hangs_if_its_peers_progress() -> None:

@@ -1,49 +1,35 @@
 """Copies snapshots to the keeper on another node (`--copies 2`), so a spare can resume a failed node's state.
 
-A keeper sends a snapshot when its rank asks for that, and holds those that other keepers send. The copy of the entry
-NAME is the entry `copy.NAME`, which the keeper process owns. It is overwritten only when the original has been, so the
-ranks alone decide which snapshot must stay. A restarted rank reads it as a piece (piece_service.py).
+A keeper sends a snapshot when its rank asks for that, and holds those that other keepers send (held_copies.py).
 
-Each snapshot has its own TCP stream. If the neighbor fails, the next snapshot goes elsewhere, and the failed keeper is
-avoided until it answers again. A node that lacks the memory takes no copy.
+Each snapshot has its own TCP stream. If the neighbor fails, the next snapshot goes elsewhere (neighbor_choice.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import select
-import socket
 import sys
 import threading
-import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from slurm_ft.keeper import network
+from slurm_ft.keeper.held_copies import HeldCopies
 from slurm_ft.keeper.memory_format import SnapshotFile
-from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, Neighbor, rank_neighbors
+from slurm_ft.keeper.neighbor_choice import NeighborChoice
+from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry
 from slurm_ft.keeper.network import FAILURES, STALL_TIMEOUT
-from slurm_ft.keeper.protocol import META_BYTES, NAME_PATTERN, TRAINING, KeeperRefused
+from slurm_ft.keeper.protocol import TRAINING, KeeperRefused
 from slurm_ft.keeper.sending import (
     ChunkDigests,
     SnapshotOverwritten,
     end_transfer,
-    receive_snapshot,
-    send_ready,
     send_snapshot,
 )
 from slurm_ft.keeper.store import HeldDescriptors, MemoryStore
-from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection
 
-PREFIX = "copy."
-NEIGHBORS_LIFETIME = 30.0
-"""Seconds for which the list of neighbors is cached, to spare the shared file system."""
-PROBE_INTERVAL = 0.5
-"""Seconds between the attempts to reach a keeper that has failed."""
-MAX_PROBE_INTERVAL = 5.0
 REGISTER_INTERVAL = 2.0
 """Seconds between the attempts to write this keeper's address, as on a full disk."""
 
@@ -80,7 +66,7 @@ class OutgoingCopy:
     def cancel(self) -> None:
         self.is_cancelled = True
         if self.connection is not None:
-            _interrupt(self.connection)
+            network.interrupt(self.connection)
 
 
 class Replicator:
@@ -102,29 +88,20 @@ class Replicator:
         self._host = host
         self._key = key
         self._stall = stall
+        self._held = HeldCopies(store)
         self.listener = network.Listener(address, key, stall, self._log)
-        self.listener.operations |= {"hold": self._receive_copy, "drop": self._drop, "ping": _answer_ping}
+        self.listener.operations |= {"hold": self._held.hold, "drop": self._held.drop, "ping": _answer_ping}
         self._address = KeeperAddress(address, self.listener.port, switch)
         self._last_message = ""
 
-        # Changed only under the lock. The keys are entry names.
+        self._neighbors = NeighborChoice(registry, host, switch, self._connected, store.stopped)
         self._lock = threading.Lock()
-        self._transfers: dict[str, OutgoingCopy] = {}
-        self._writers: dict[str, Connection] = {}
-        self._write_locks: dict[str, threading.Lock] = {}
-
-        self._attempts: dict[str, int] = {}  # the latest attempt that has sent each copy
+        self._transfers: dict[str, OutgoingCopy] = {}  # by entry name; changed only under the lock
 
         # What the neighbors have, by entry name.
         self._remote_copies: dict[str, RemoteCopy] = {}
         self._holders: defaultdict[str, set[str]] = defaultdict(set)  # also those that have only allocated
         self._registered_holders: dict[str, str] = {}
-
-        # The choice of a neighbor.
-        self._neighbor = ""
-        self._candidates: list[Neighbor] = []
-        self._candidates_expire = 0.0
-        self._failures: dict[str, str] = {}  # by node, until it answers again
 
     def listen(self, on_registered: Callable[[], object] = lambda: None) -> None:
         """Starts accepting copies from other keepers. Calls `on_registered` once they can find this one's address."""
@@ -190,8 +167,8 @@ class Replicator:
     def _send_to_any(self, transfer: OutgoingCopy) -> None:
         """Sends a snapshot to the first neighbor that takes it. Raises _NoNeighbor or SnapshotOverwritten."""
         failure = "no other node has a keeper"
-        for host, peer in self._neighbors():
-            if known := self._failures.get(host):  # waiting for it again would hold up every step
+        for host, peer in self._neighbors.ranked():
+            if known := self._neighbors.failures.get(host):  # waiting for it again would hold up every step
                 failure = known
                 continue
             try:
@@ -201,17 +178,16 @@ class Replicator:
                     raise SnapshotOverwritten from None
                 failure = f"{host}: {error}"
                 self._log(f"cannot copy {transfer.name} to {failure}")
-                self._avoid(host, failure)
+                self._neighbors.avoid(host, failure)
                 continue
-            self._neighbor = host
+            self._neighbors.preferred = host
             is_released = transfer.name not in self._store.entries()  # as before the next training
             if is_released and not transfer.is_cancelled:  # otherwise `drop_copy` does that
                 self._drop_remote(transfer.name, {host})
             elif transfer.stamp:
                 self._register_holder(transfer.name, host)
             return
-        # The list may be from just before a spare replaced the neighbor.
-        self._candidates_expire = min(self._candidates_expire, time.monotonic() + PROBE_INTERVAL)
+        self._neighbors.expire_soon()  # the list may be from just before a spare replaced the neighbor
         raise _NoNeighbor(failure)
 
     def _send(self, transfer: OutgoingCopy, host: str, peer: KeeperAddress) -> None:
@@ -266,11 +242,11 @@ class Replicator:
 
     def _drop_remote(self, name: str, hosts: set[str]) -> None:
         """Asks these holders of a copy to release it. It skips those that are lost or have failed."""
-        hosts = hosts - set(self._failures)  # they are asked after a later copy
+        hosts = hosts - set(self._neighbors.failures)  # they are asked after a later copy
         self._holders[name] -= hosts
         if not hosts:
             return
-        for host, peer in [(self._host, self._address), *self._neighbors()]:
+        for host, peer in [(self._host, self._address), *self._neighbors.ranked()]:
             if host in hosts:
                 with contextlib.suppress(*FAILURES), self._connected(peer) as connection:
                     network.request(connection, {"op": "drop", "name": name})
@@ -278,123 +254,14 @@ class Replicator:
     def _connected(self, peer: KeeperAddress) -> contextlib.AbstractContextManager[Connection]:
         return network.connected(peer, self._key, self._stall)
 
-    # --- Choosing a neighbor ------------------------------------------------------------------------------------------
-
     def forget_neighbors(self) -> None:
         """Drops what is cached from the registry. Call it when a rank restarts: a spare may have changed that."""
-        self._candidates_expire = 0.0
+        self._neighbors.expire_now()
         self._registered_holders = {}
-
-    def _neighbors(self) -> list[Neighbor]:
-        """Returns the neighbors in order of preference."""
-        now = time.monotonic()
-        if now >= self._candidates_expire:
-            self._candidates = self._registry.neighbors(self._host)
-            self._candidates_expire = now + (NEIGHBORS_LIFETIME if self._candidates else PROBE_INTERVAL)
-        return rank_neighbors(self._candidates, self._address.switch, self._neighbor)
-
-    def _avoid(self, host: str, failure: str) -> None:
-        with self._lock:
-            if host not in self._failures:
-                self._failures[host] = failure
-                threading.Thread(target=self._await_return, args=(host,), name="probe", daemon=True).start()
-
-    def _await_return(self, host: str) -> None:
-        """Ends the avoidance of a keeper as soon as it, or its replacement, answers."""
-        interval = PROBE_INTERVAL
-        while not self._store.stopped.wait(interval):
-            interval = min(interval + PROBE_INTERVAL, MAX_PROBE_INTERVAL)
-            self._candidates_expire = 0.0
-            peer = dict(self._neighbors()).get(host)
-            if peer is None:  # the run has given that node up
-                break
-            with contextlib.suppress(*FAILURES), self._connected(peer) as connection:
-                network.request(connection, {"op": "ping"})
-                break
-        with self._lock:
-            del self._failures[host]
-
-    # --- Serving other keepers ----------------------------------------------------------------------------------------
-
-    def _receive_copy(self, connection: Connection, request: dict[str, Any]) -> None:
-        name = _name_of_copy(request)
-        size = int(request["bytes"])
-        training = str(request[TRAINING])
-        if len(training) > META_BYTES:
-            raise KeeperRefused(f"the name of the training has more than {META_BYTES} bytes")
-        if _has_hung_up(connection):  # a cancelled transfer must not interrupt the one that has replaced it
-            return
-        if attempt := request.get("attempt"):
-            if attempt < self._attempts.get(name, 0):
-                connection.send_message({"ok": True, "superseded": True})
-                return
-            self._attempts[name] = attempt
-        with self._exclusive_writer(name, connection):
-            entry = self._find_entry(name)
-            stamp = _stamp_of(entry)
-            # A rank on a spare has yet to replace the snapshot that it was restored from.
-            must_stay = bool(request["reserve"] and stamp)
-            if entry is None or (entry.bytes != size and not must_stay):
-                entry = None  # so that the old buffer is freed first
-                entry = self._replace_entry(name, size, training)
-            connection.send_message({"ok": True, "memory": entry.meta["memory"], "stamp": stamp.hex()})
-            if not request["reserve"]:
-                receive_snapshot(connection, entry.descriptors[0], size)
-                send_ready(connection)
-
-    def _replace_entry(self, name: str, size: int, training: str) -> HeldDescriptors:
-        with contextlib.suppress(KeeperRefused):
-            self._store.drop(name, os.getpid())
-        descriptor = self._store.allocate(size, is_snapshot=True)
-        try:
-            self._store.put(name, {TRAINING: training, "memory": secrets.token_hex(8)}, [descriptor], os.getpid())
-        except BaseException:
-            os.close(descriptor)
-            raise
-        return self._store.get(name, os.getpid(), claim=False, wait=0.0)[0]
-
-    def _drop(self, connection: Connection, request: dict[str, Any]) -> None:
-        name = _name_of_copy(request)
-        with self._exclusive_writer(name, connection):  # the copy may still be being allocated
-            self._store.drop(name, os.getpid())
-        connection.send_message({"ok": True})
-
-    def _find_entry(self, name: str) -> HeldDescriptors | None:
-        with contextlib.suppress(KeeperRefused):
-            return self._store.get(name, os.getpid(), claim=False, wait=0.0)[0]
-        return None
-
-    @contextlib.contextmanager
-    def _exclusive_writer(self, name: str, connection: Connection) -> Iterator[None]:
-        """Makes `connection` the only writer of a copy. The newest connection wins, since the replica moved there."""
-        with self._lock:
-            previous = self._writers.get(name)
-            self._writers[name] = connection
-            write_lock = self._write_locks.setdefault(name, threading.Lock())
-        if previous is not None:
-            _interrupt(previous)
-        with write_lock:
-            try:
-                yield
-            finally:
-                with self._lock:
-                    if self._writers.get(name) is connection:
-                        del self._writers[name]
 
 
 def _answer_ping(connection: Connection, request: dict[str, Any]) -> None:
     connection.send_message({"ok": True})
-
-
-def _interrupt(connection: Connection) -> None:
-    with contextlib.suppress(OSError):
-        connection.stream.shutdown(socket.SHUT_RDWR)
-
-
-def _has_hung_up(connection: Connection) -> bool:
-    poller = select.poll()
-    poller.register(connection.stream, select.POLLRDHUP)
-    return bool(poller.poll(0))
 
 
 def _attempt_of(file: SnapshotFile, stamp: bytes) -> int:
@@ -403,17 +270,3 @@ def _attempt_of(file: SnapshotFile, stamp: bytes) -> int:
         return int(file.record(stamp)["manifest"]["attempt"])
     except (ValueError, KeyError, TypeError):
         return 0
-
-
-def _stamp_of(entry: HeldDescriptors | None) -> bytes:
-    try:
-        return SnapshotFile(entry.descriptors[0]).stamp if entry else b""
-    except ValueError:  # nothing has arrived yet
-        return b""
-
-
-def _name_of_copy(request: dict[str, Any]) -> str:
-    name = PREFIX + str(request["name"])
-    if not NAME_PATTERN.fullmatch(name):
-        raise KeeperRefused("invalid entry name")
-    return name

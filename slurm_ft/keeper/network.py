@@ -132,6 +132,12 @@ def connected(
         yield connection
 
 
+def interrupt(connection: Connection) -> None:
+    """Ends a transfer in which another thread may be blocked."""
+    with contextlib.suppress(OSError):
+        connection.stream.shutdown(socket.SHUT_RDWR)
+
+
 def request(connection: Connection, message: Message) -> Message:
     """Sends a request for which the keeper may have to allocate memory, and returns the reply."""
     connection.send_message(message)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from slurm_ft.keeper import respawn
-from slurm_ft.keeper.copies import PREFIX
+from slurm_ft.keeper.held_copies import PREFIX
 from slurm_ft.keeper.network import FAILURES, Message, Operation
 from slurm_ft.keeper.pieces import Piece, PieceStore, SnapshotPiece
 from slurm_ft.keeper.protocol import TRAINING, KeeperRefused

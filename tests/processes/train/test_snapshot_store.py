@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 import torch
 from snapshot_job import SECONDS, Job, Threads
 
-from slurm_ft.keeper import copies, memory_format
+from slurm_ft.keeper import memory_format, neighbor_choice
 from slurm_ft.keeper.memory_format import RECORD, WORD, Parts
 from slurm_ft.run_folder import jit_files
 from slurm_ft.train import notices
@@ -41,7 +41,7 @@ SHARE = 4 * (128 * 256 + 256)
 
 @pytest.fixture
 def job(cluster, monkeypatch, tmp_path_factory):  # noqa: F811
-    monkeypatch.setattr(copies, "PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(neighbor_choice, "PROBE_INTERVAL", 0.01)
     job = Job(cluster, monkeypatch, tmp_path_factory.mktemp("k"))
     yield job
     job.close()
@@ -285,7 +285,7 @@ def test_last_snapshot_on_two_nodes_stays_while_copies_fail(job):
     assert job.complete() == [3, 7] and job.on_both_nodes() == [3]
     assert job.statement.one_copy and not job.statement.snapshot_steps and "out of order" in job.statement.reason
     job.operations("h1")["hold"] = hold
-    wait_until(lambda: not job.cluster.hosts["h0"].copies._failures)
+    wait_until(lambda: not job.cluster.hosts["h0"].copies._neighbors.failures)
     job.train(2)
     assert job.on_both_nodes() == [8, 9]
     assert job.statement.snapshot_steps == 1 and not job.statement.one_copy and not job.statement.reason
@@ -317,7 +317,7 @@ def test_resumed_snapshot_gets_its_copy_before_the_older_copy_is_overwritten(job
     job.operations("h1")["hold"] = refuse
     job.train()
     job.operations("h1")["hold"] = hold
-    wait_until(lambda: not job.cluster.hosts["h0"].copies._failures)
+    wait_until(lambda: not job.cluster.hosts["h0"].copies._neighbors.failures)
     assert job.start(EVERY_STEP) == 3
     job.train()
     assert job.on_both_nodes() == [3, 4]

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.keeper.copies import MAX_PROBE_INTERVAL
+from slurm_ft.keeper.neighbor_choice import MAX_PROBE_INTERVAL
 from slurm_ft.observe import results
 from slurm_ft.observe.event_text import describe_jit
 from slurm_ft.observe.ledger import ledger_of

@@ -7,8 +7,7 @@ import os
 import threading
 import zlib
 
-from slurm_ft.keeper import copies as copying
-from slurm_ft.keeper import network, sending
+from slurm_ft.keeper import held_copies, network, sending
 from slurm_ft.keeper.copies import Replicator
 from slurm_ft.keeper.memory_format import (
     COPIES,
@@ -77,7 +76,7 @@ class Host:
         """Maps the training step of each complete copy to the byte that fills its tensors."""
         found = {}
         for name, entry in self.store.entries().items():
-            if name.startswith(copying.PREFIX) and (stamp := copying._stamp_of(entry)):
+            if name.startswith(held_copies.PREFIX) and (stamp := held_copies._stamp_of(entry)):
                 file = SnapshotFile(entry.descriptors[0])
                 (found[file.record(stamp)["step"]],) = set(os.pread(file.descriptor, file.size, PARTS.data))
         return found

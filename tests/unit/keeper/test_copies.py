@@ -14,8 +14,7 @@ import pytest
 
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError
-from slurm_ft.keeper import copies as copying
-from slurm_ft.keeper import network, sending
+from slurm_ft.keeper import held_copies, neighbor_choice, network, sending
 from slurm_ft.keeper.memory_format import PAGE
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, host_groups, rank_neighbors, switch_of
 from slurm_ft.keeper.protocol import VERSION
@@ -38,7 +37,7 @@ def run(tmp_path: Path) -> RunPaths:
 @pytest.fixture
 def hosts(run: RunPaths, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Host]]:
     monkeypatch.setattr(network, "SHUTDOWN_POLL_INTERVAL", 0.01)
-    monkeypatch.setattr(copying, "PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(neighbor_choice, "PROBE_INTERVAL", 0.01)
     result = {name: Host(run, name) for name in ("h0", "h1", "h2", "h3", "spare")}
     yield result
     for host in result.values():
@@ -101,8 +100,10 @@ def test_node_that_wakes_up_does_not_overwrite_the_copy_of_its_replacement(
 def test_spare_gets_copies_soon_although_the_list_of_neighbors_was_outdated(
     hosts: dict[str, Host], run: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying.Replicator, "_await_return", lambda *_: None)  # it is busy with a connect timeout
-    monkeypatch.setattr(copying, "NEIGHBORS_LIFETIME", math.inf)
+    monkeypatch.setattr(
+        neighbor_choice.NeighborChoice, "_await_return", lambda *_: None
+    )  # it is busy with a connect timeout
+    monkeypatch.setattr(neighbor_choice, "NEIGHBORS_LIFETIME", math.inf)
     run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
     hosts["h2"].die()
     assert "refused" in hosts["h0"].take(8, 1)
@@ -151,7 +152,7 @@ def test_previous_holder_releases_only_the_copy_that_has_been_replaced(hosts: di
     host = hosts["h0"]
     host.take(8, 1)
     host.take(16, 2, OTHER_SLOT)
-    host.copies._neighbor = "h3"
+    host.copies._neighbors.preferred = "h3"
     host.take(24, 3)
     assert (hosts["h2"].contents(), hosts["h3"].contents()) == ({16: 2}, {24: 3})
     host.take(32, 4, OTHER_SLOT)
@@ -240,7 +241,7 @@ def test_copies_resume_as_soon_as_a_paused_keeper_answers(hosts: dict[str, Host]
     operations["hold"] = hold
     assert host.take(9, 2) == "h2: out of order"  # no snapshot waits for it again
     ping.opened.set()
-    wait_until(lambda: not host.copies._failures)
+    wait_until(lambda: not host.copies._neighbors.failures)
     assert host.take(10, 3) == ""
     assert hosts["h2"].contents() == {10: 3}
 
@@ -252,7 +253,7 @@ def test_holder_that_was_paused_releases_its_old_copy_later(hosts: dict[str, Hos
     hosts["h2"].copies.listener.operations["hold"] = refuse
     host.take(16, 2)
     ping.opened.set()
-    wait_until(lambda: not host.copies._failures)
+    wait_until(lambda: not host.copies._neighbors.failures)
     host.take(24, 3)
     assert hosts["h3"].contents() == {24: 3} and not hosts["h2"].store.names()
 
@@ -277,7 +278,7 @@ def test_drop_during_the_allocation_of_a_copy_leaves_no_memory(
     host.copies.copy(NAME, wait=0, reserve=True)
     assert allocating.wait(SECONDS)
     host.drop()
-    wait_until(lambda: not neighbor.copies._writers)
+    wait_until(lambda: not neighbor.copies._held._writers)
     assert not neighbor.store.names()
 
 
@@ -286,7 +287,7 @@ def test_keeper_that_stops_before_its_acknowledgment_costs_only_the_stall_timeou
 ) -> None:
     run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
     continued = threading.Event()
-    monkeypatch.setattr(copying, "send_ready", lambda connection: continued.wait(SECONDS))
+    monkeypatch.setattr(held_copies, "send_ready", lambda connection: continued.wait(SECONDS))
     hosts["h0"].copies._stall = 0.05
     hosts["h0"].write_snapshot(8, 1)
     assert hosts["h0"].copies.copy(NAME, wait=SECONDS / 2)
@@ -364,7 +365,7 @@ def test_invalid_copies_option_is_rejected(keeper: str, number: int, replicas: i
 
 
 def test_empty_neighbor_list_is_cached(run: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copying, "PROBE_INTERVAL", 1000.0)
+    monkeypatch.setattr(neighbor_choice, "PROBE_INTERVAL", 1000.0)
     searches: list[str] = []
     monkeypatch.setattr(KeeperRegistry, "neighbors", lambda _, host: searches.append(host) or [])
     alone = Host(run, "h0")
@@ -387,6 +388,6 @@ def test_new_keeper_of_a_failed_neighbor_gets_the_next_copy(run: RunPaths, hosts
         hosts[name].die()
     assert host.take(1, 1)
     hosts["h1"] = Host(run, "h1")
-    wait_until(lambda: "h1" not in host.copies._failures)
+    wait_until(lambda: "h1" not in host.copies._neighbors.failures)
     assert host.copy() == ""
     assert hosts["h1"].contents() == {1: 1}

@@ -21,12 +21,7 @@ from slurm_ft.keeper.neighbor_choice import NeighborChoice
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry
 from slurm_ft.keeper.network import FAILURES, STALL_TIMEOUT
 from slurm_ft.keeper.protocol import TRAINING, KeeperRefused
-from slurm_ft.keeper.sending import (
-    ChunkDigests,
-    SnapshotOverwritten,
-    end_transfer,
-    send_snapshot,
-)
+from slurm_ft.keeper.sending import ChunkDigests, SnapshotOverwritten, end_transfer, send_snapshot
 from slurm_ft.keeper.store import HeldDescriptors, MemoryStore
 from slurm_ft.wire.peer_stream import Connection
 

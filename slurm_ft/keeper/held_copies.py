@@ -17,10 +17,7 @@ from slurm_ft.keeper import network
 from slurm_ft.keeper.memory_format import SnapshotFile
 from slurm_ft.keeper.network import Message
 from slurm_ft.keeper.protocol import META_BYTES, NAME_PATTERN, TRAINING, KeeperRefused
-from slurm_ft.keeper.sending import (
-    receive_snapshot,
-    send_ready,
-)
+from slurm_ft.keeper.sending import receive_snapshot, send_ready
 from slurm_ft.keeper.store import HeldDescriptors, MemoryStore
 from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection

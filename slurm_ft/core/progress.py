@@ -14,8 +14,7 @@ from typing import Any
 from slurm_ft.core import notes, results
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
-from slurm_ft.core.phases import AFTER_TRAINING
-from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""
@@ -221,54 +220,6 @@ class RunProgress:
         """Returns the replicas whose note in `awaited` has this topic."""
         return {number for number, note in self.awaited.items() if notes.topic(note) is topic}
 
-    def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
-        """Returns one sentence for each current stall, for commit votes that keep failing, and for a held state."""
-        if state.ended is not None:
-            return ()
-        sentences = [text for text in (self.held_state, self.failed_votes) if text]
-        for number, stall in self.stalls.items():
-            replica = state.replica_of(stall)
-            if number is None:
-                sentences.append(_describe_stall("the run is stalled", stall, now))
-            elif replica is not None and replica.state not in FINAL:
-                sentences.append(_describe_stall(f"replica {number} is stalled", stall, now))
-        for number in sorted(self.stalled_with(notes.Topic.AWAITED) & state.running.keys()):
-            what, _, _ = notes.text_of(self.awaited[number]).partition(":")
-            sentences.append(_describe_stall(what, self.awaited[number], now))
-        return tuple(sentences)
-
-    def reason(self, state: RunState, replica: Replica, decided: str) -> str:
-        """Returns the REASON column of `status`.
-
-        That is the message from `decide`, amended if the replica is stalled or is not monitored for hangs.
-        """
-        is_ending = bool(state.stop) or state.ended is not None
-        is_saving = state.save is not None or replica.jit.writing
-        if is_ending or is_saving or state.is_mesh:
-            return decided
-        if state.roles:  # the steps are the program's, and say nothing about one replica
-            return decided
-        if self.is_outside_training(replica) and not replica.unreachable:
-            return "its processes have finished, or are outside of as_rank(): not watched for hangs"
-        if replica.state is State.TRAINING:
-            return self._reason_while_training(replica, decided)
-        if replica.state is State.RUNNING and not state.uses_torchft:
-            watch = "watched only for idle ranks" if replica.attempt > 1 else "not watched for hangs"
-            return f"{decided}: {watch}"
-        return decided
-
-    def _reason_while_training(self, replica: Replica, decided: str) -> str:
-        if replica.id in self.awaited:
-            response = "go on without" if self.is_left_out(replica) else "wait for"
-            return f"it is stalled, and the others {response} it"
-        if None in self.stalls or replica.id in self.stalls:
-            return "it is stalled"
-        if AFTER_TRAINING in replica.phases.values():
-            return "the training has finished and the script continues: not watched for hangs"
-        if self.of(replica.id).counted_step:
-            return f"{decided}; counting the optimizer steps of this attempt"
-        return decided
-
     def started(self, replica: int, attempt: int) -> None:
         entry = self.of(replica)
         entry.attempt = attempt
@@ -364,10 +315,6 @@ class RunProgress:
         if age >= MIN_RECORDED_AGE:
             sample["age"] = round(age, 3)
         return sample
-
-
-def _describe_stall(what: str, note: Event, now: float) -> str:
-    return f"{what}: no progress for {now - occurred_at(note):.0f} s"
 
 
 def _forget_earlier_loss(entry: ReplicaProgress) -> None:

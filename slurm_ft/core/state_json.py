@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from slurm_ft.core import divergence, nonfinite
+from slurm_ft.core import divergence, nonfinite, progress_text
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState
 
@@ -28,9 +28,9 @@ def state_json(
         "stop": state.stop,
         "notes": [*divergence.notes(state), *nonfinite.notes(state, now)],
         "warnings": list(training.warnings.values()),
-        "stalls": list(training.stall_notes(state, now)),
+        "stalls": list(progress_text.stall_notes(training, state, now)),
         "replicas": [
-            _row(replica, training, training.reason(state, replica, reasons.get(replica.id, "")))
+            _row(replica, training, progress_text.reason(training, state, replica, reasons.get(replica.id, "")))
             for replica in state.replicas
         ],
     }

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from slurm_ft.core import divergence, nonfinite
+from slurm_ft.core import divergence, nonfinite, progress_text
 from slurm_ft.core.decide import decide, explain, explain_mesh
 from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.roles import role_of
@@ -301,7 +301,7 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Run
         stop=ledger.state.stop,
         notes=(*divergence.notes(ledger.state), *nonfinite.notes(ledger.state, now)),
         warnings=tuple(ledger.training.warnings.values()),
-        stalls=ledger.training.stall_notes(ledger.state, now),
+        stalls=progress_text.stall_notes(ledger.training, ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),
     )
     return with_jobs(with_roles(status, ledger.state.roles), ledger)
@@ -361,7 +361,8 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
         return explain_mesh(ledger.state)
     reasons = explain(now, ledger.state, decide(now, ledger.state, policy)[1])
     return {
-        n: ledger.training.reason(ledger.state, ledger.state.replicas[n], message) for n, message in reasons.items()
+        n: progress_text.reason(ledger.training, ledger.state, ledger.state.replicas[n], message)
+        for n, message in reasons.items()
     }
 
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -52,6 +53,35 @@ class _Announcement(NamedTuple):
     pids: list[int]
 
 
+@dataclass
+class _Attempts:
+    """What the client knows about the attempts of one replica.
+
+    Attributes:
+        serving: The attempt that has the replica's calls, from `_bring_up` until `_fail_attempt`, or else None.
+        barred_through: The last attempt that has already come up or ended.
+        absences: Follows the `as_rank` blocks of the attempt that has come up last.
+    """
+
+    serving: int | None = None
+    barred_through: int = 0
+    absences: Absences = field(default_factory=Absences)
+
+    @property
+    def is_serving(self) -> bool:
+        return self.serving is not None
+
+    def bar(self, attempt: int) -> None:
+        """Keeps this attempt and earlier ones from coming up, whatever the relays have announced."""
+        self.barred_through = max(attempt, self.barred_through)
+
+    def begin(self, attempt: int) -> None:
+        """Gives the replica's calls to an attempt, which cannot come up a second time."""
+        self.serving = attempt
+        self.absences = Absences()
+        self.bar(attempt)
+
+
 class ReplicaTracker:
     """Updates the process states of a mesh, and tells its router which calls to send or fail.
 
@@ -78,18 +108,16 @@ class ReplicaTracker:
         self._socket = ClientSocket(files, address, self._from_relay)
         self._relays: dict[bytes, Delivery] = {}  # by peer
         self._announced: dict[int, _Announcement] = {}  # the newest of each slot
-
-        # By replica
-        self._serving_attempt: dict[int, int] = {}  # has the replica's calls, from `_bring_up` until `_fail_attempt`
-        self._barred_through: dict[int, int] = {}  # the last attempt that has already come up or ended
-        self._absences: dict[int, Absences] = {}
+        self._attempts = [_Attempts() for _ in range(mesh_state.replicas)]  # by replica
 
     # The relays.
 
     def send(self, peer: bytes, header: Header, parts: Sequence[bytes] = ()) -> None:
         """Sends a message to a relay, which drops it if a later attempt has started meanwhile."""
         replica = self._mesh.replica_of_slot(self._mesh.slot_of_peer(peer))
-        self._relays[peer].send({**header, "attempt": self._serving_attempt[replica]}, parts)
+        attempt = self._attempts[replica].serving
+        assert attempt is not None  # messages go only to processes that are up
+        self._relays[peer].send({**header, "attempt": attempt}, parts)
 
     def close(self) -> None:
         self._socket.close()
@@ -104,9 +132,7 @@ class ReplicaTracker:
             return
         slot = self._mesh.slot_of_peer(peer)
         if header["k"] == "up":
-            announcement = _Announcement(header["attempt"], peer, header["pids"])
-            # The message of a replaced relay may arrive after its successor's.
-            self._announced[slot.number] = max(announcement, self._announced.get(slot.number, announcement))
+            self._record_announcement(slot, _Announcement(header["attempt"], peer, header["pids"]))
             self._on_news()
         elif header["k"] == "gone":
             self._on_worker_exit(self._mesh.process_at(slot, header["local"]), header["attempt"])
@@ -115,21 +141,29 @@ class ReplicaTracker:
             for result, payload in zip(header["rs"], parts, strict=True):
                 self._from_worker(slot, result, payload)
 
+    def _record_announcement(self, slot: MeshSlot, announcement: _Announcement) -> None:
+        """Keeps a slot's newest announcement. That of a replaced relay may arrive after its successor's."""
+        known = self._announced.get(slot.number)
+        if known is None or announcement >= known:
+            self._announced[slot.number] = announcement
+
     def _on_worker_exit(self, process: MeshProcess, attempt: int) -> None:
         """Stops sending calls to the attempt of a worker that has exited."""
         replica_id, rank = self._mesh.rank_of(process)
-        self._bar_attempts(replica_id, attempt)
-        if attempt == self._serving_attempt.get(replica_id) and not self._mesh.stopping:
+        attempts = self._attempts[replica_id]
+        attempts.bar(attempt)
+        if attempt == attempts.serving and not self._mesh.stopping:
             self._suspend(replica_id, self._new_failure(replica_id, "it has exited", rank))
 
     def _from_worker(self, slot: MeshSlot, header: Header, payload: bytes) -> None:
         """Records that a worker has entered or left `as_rank`, or passes its other messages to the router."""
         process = self._mesh.process_at(slot, header["local"])
         index = process.index
-        absences = self._absences[self._mesh.replica_of_slot(slot)]
+        attempts = self._attempts[self._mesh.replica_of_slot(slot)]
+        absences = attempts.absences
         if header["k"] == "entered":
             self.unfinished.add(index)
-            if self._mesh.replica_of_slot(slot) in self._serving_attempt:  # the news of its failure can be faster
+            if attempts.is_serving:  # the news of its failure can be faster
                 self._router.interruptions.on_entered(process, header["i"])
             absences.on_entered(index, header["i"])
             self._restart_if_rank_is_absent(absences)
@@ -170,14 +204,15 @@ class ReplicaTracker:
 
     def _on_attempt_ended(self, before: Replica, replica: Replica, event: Event) -> None:
         """Fails the attempt's calls, and reports its failure. `before` is the replica as it was before the event."""
-        self._bar_attempts(replica.id, before.attempt)
+        attempts = self._attempts[replica.id]
+        attempts.bar(before.attempt)
         awaits_program = bool(self.run.roles and self.run.save)  # a Monarch program must save without this replica
         run_ends_by_itself = bool(self.run.stop) and not awaits_program
         if run_ends_by_itself or self._mesh.stopping:  # the calls fail when the run has ended
             return
         has_failed = replica.failures > before.failures
         failure = self._describe_failure(replica, event.data.get("code")) if has_failed else self._describe_end(replica)
-        if self._serving_attempt.get(replica.id) == before.attempt:
+        if attempts.serving == before.attempt:
             self._fail_attempt(replica.id, failure)
         if has_failed and not event.data.get("requested"):
             self.on_failure(failure)
@@ -191,13 +226,23 @@ class ReplicaTracker:
             slots = self._mesh.slots_of_replica(replica.id)
             for slot, host in zip(slots, replica.hosts, strict=True):
                 slot.host = host
-            announcements = [self._announced.get(slot.number, _Announcement(0, b"", [])) for slot in slots]
-            attempt = announcements[0].attempt
-            is_new = attempt > self._barred_through.get(replica.id, 0)
-            if is_new and all(each.attempt == attempt for each in announcements):
+            announcements = self._announcements_of_new_attempt(replica.id)
+            if announcements is not None:
                 self._bring_up(replica.id, announcements)
             elif self._is_out_for_good(replica) and not self._run_is_ending():
                 self._give_up(replica)
+
+    def _announcements_of_new_attempt(self, replica_id: int) -> list[_Announcement] | None:
+        """Returns one announcement for each slot of a replica, or None unless all name the same new attempt."""
+        slots = self._mesh.slots_of_replica(replica_id)
+        if any(slot.number not in self._announced for slot in slots):
+            return None
+        announcements = [self._announced[slot.number] for slot in slots]
+        attempt = announcements[0].attempt
+        is_new = attempt > self._attempts[replica_id].barred_through
+        if is_new and all(each.attempt == attempt for each in announcements):
+            return announcements
+        return None
 
     def restart(self, replica_id: int) -> None:
         """Requests a restart of a replica through its first agent, and fails its calls in flight.
@@ -236,19 +281,14 @@ class ReplicaTracker:
 
     # Changes of state.
 
-    def _bar_attempts(self, replica_id: int, attempt: int) -> None:
-        """Keeps `update` from bringing up this attempt or an earlier one, whatever the relays have announced."""
-        self._barred_through[replica_id] = max(attempt, self._barred_through.get(replica_id, 0))
-
     def _bring_up(self, replica_id: int, announcements: list[_Announcement]) -> None:
         """Marks the processes of a new attempt as up. The router creates their actors and sends their queued calls."""
         mesh = self._mesh
         attempt = announcements[0].attempt
-        if replica_id in self._serving_attempt:  # the end of the previous attempt has not been read yet
+        attempts = self._attempts[replica_id]
+        if attempts.is_serving:  # the end of the previous attempt has not been read yet
             self._fail_attempt(replica_id, self._new_failure(replica_id, "its replica was restarted"))
-        self._serving_attempt[replica_id] = attempt
-        self._absences[replica_id] = Absences()
-        self._bar_attempts(replica_id, attempt)
+        attempts.begin(attempt)
         for slot, announcement in zip(mesh.slots_of_replica(replica_id), announcements, strict=True):
             if slot.peer != announcement.peer:  # free the calls that the replaced relay has not acknowledged
                 self._relays.pop(slot.peer, None)
@@ -280,7 +320,7 @@ class ReplicaTracker:
     def _fail_attempt(self, replica_id: int, failure: MeshFailure) -> None:
         """Suspends a replica, and fails its calls in flight. Queued calls wait for the next attempt."""
         self._suspend(replica_id, failure)
-        del self._serving_attempt[replica_id]
+        self._attempts[replica_id].serving = None
         for process in self._mesh.processes_of_replica(replica_id):
             self._set_failure(process, failure, self.run.replicas[replica_id])
             self._router.on_lost(process, failure, process.error)
@@ -291,7 +331,7 @@ class ReplicaTracker:
         It is no failure of the mesh if the replica's peers have finished the training without it.
         """
         processes = self._mesh.processes_of_replica(replica.id)
-        if replica.id in self._serving_attempt or processes[0].state in TERMINAL_STATES:
+        if self._attempts[replica.id].is_serving or processes[0].state in TERMINAL_STATES:
             return
         failure = self._describe_end(replica)
         was_needed = replica.reason_code is not Reason.PEERS_FINISHED

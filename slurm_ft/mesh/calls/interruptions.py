@@ -13,6 +13,7 @@ torchft peers finish.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -27,6 +28,24 @@ class _Block(NamedTuple):
 
     call: int
     function: str | None
+
+
+@dataclass
+class _Activity:
+    """Where one process is with respect to `as_rank`.
+
+    Attributes:
+        last_block: The block that it has entered last.
+        is_inside: Whether it is still in that block.
+        cancelled_call: The number of its last cancelled call, whose entry into a block may still be on its way.
+    """
+
+    last_block: _Block | None = None
+    is_inside: bool = False
+    cancelled_call: int | None = None
+
+    def has_entered_in(self, call: Call) -> bool:
+        return self.last_block is not None and self.last_block.call == call.number
 
 
 @dataclass
@@ -51,6 +70,11 @@ class _Interruption:
     def is_checked(self) -> bool:
         return any(receipt.is_checked for receipt in self.receipts)
 
+    def is_resumed_by(self, function: str | None) -> bool:
+        """Returns whether the program has handled this failure if it now enters `as_rank` in `function`."""
+        may_be_repeated = function is None or self.function in (function, None)
+        return may_be_repeated or self.is_checked or not self.was_in_block
+
 
 class Interruptions:
     """Follows each process, by its index, on the mesh's event loop. Any thread may call `clear` and `unhandled`.
@@ -61,39 +85,38 @@ class Interruptions:
 
     def __init__(self) -> None:
         self.expects_training = False
-        self._last_blocks: dict[int, _Block] = {}
-        self._inside: set[int] = set()
-        self._functions: set[str | None] = set()  # those that have trained
-        self._cancelled: dict[int, int] = {}  # the last such call, whose entry may still be on its way
-        self._open: dict[int, _Interruption] = {}
+        self._activity: defaultdict[int, _Activity] = defaultdict(_Activity)
+        self._training_functions: set[str | None] = set()  # those that have entered `as_rank` in any process
+        self._open: dict[int, _Interruption] = {}  # oldest first; the only field that other threads use
 
     @property
     def is_training(self) -> bool:
-        return bool(self._inside)
+        return any(activity.is_inside for activity in self._activity.values())
 
     def on_entered(self, process: MeshProcess, number: int) -> None:
         """Records that a process has entered `as_rank` in the call `number`, which may resume an interruption."""
         index = process.index
-        if self._cancelled.get(index) == number:
+        activity = self._activity[index]
+        if activity.cancelled_call == number:
             return
         function = process.sent[number].description if number in process.sent else None
-        self._last_blocks[index] = _Block(number, function)
-        self._inside.add(index)
-        self._functions.add(function)
+        activity.last_block = _Block(number, function)
+        activity.is_inside = True
+        self._training_functions.add(function)
         if earlier := self._open.get(index):
             earlier.has_trained_since = True
-            may_be_repeated = function is None or earlier.function in (function, None)
-            if may_be_repeated or earlier.is_checked or not earlier.was_in_block:
+            if earlier.is_resumed_by(function):
                 self._open.pop(index, None)
 
     def on_left(self, index: int) -> None:
-        self._inside.discard(index)
+        self._activity[index].is_inside = False
 
     def on_cancelled(self, index: int, call: Call) -> None:
         """Records a cancellation. If it ends a block, the failure that follows is no news to the program."""
-        self._cancelled[index] = call.number
-        if self._has_entered(index, call):
-            self.on_left(index)
+        activity = self._activity[index]
+        activity.cancelled_call = call.number
+        if activity.has_entered_in(call):
+            activity.is_inside = False
 
     def on_success(self, index: int) -> None:
         """Forgets a call that has failed outside of a block. It may have been no training, and the program went on."""
@@ -104,17 +127,17 @@ class Interruptions:
     def on_error(self, index: int, call: Call, cause: str) -> None:
         """Records a call that has failed in a process, if it has trained or may have been about to."""
         earlier = self._open.get(index)
-        may_train = self.expects_training and (not self._functions or call.description in self._functions)
-        if self._has_entered(index, call):
+        if self._activity[index].has_entered_in(call):
             self._interrupt_block(index, [call], cause)
         elif earlier and earlier.was_in_block:
             if earlier.function == call.description:  # the last try decides
                 earlier.receipts = [call.receipt]
-        elif may_train:
+        elif self._may_train(call):
             self._open[index] = _Interruption(cause, call.description, [call.receipt], was_in_block=False)
 
     def on_lost(self, process: MeshProcess, cause: str) -> None:
-        if process.index in self._inside:
+        """Records the loss of a process, which interrupts its block, or else its oldest call."""
+        if self._activity[process.index].is_inside:
             self._interrupt_block(process.index, process.sent.values(), cause)
         elif process.sent:
             oldest = next(iter(process.sent.values()))
@@ -143,11 +166,18 @@ class Interruptions:
             return None
         return found[0].cause
 
-    def _has_entered(self, index: int, call: Call) -> bool:
-        return index in self._last_blocks and self._last_blocks[index].call == call.number
+    def _may_train(self, call: Call) -> bool:
+        """Returns whether a call may be on its way to `as_rank`. Until some function has trained, any may be."""
+        if not self.expects_training:
+            return False
+        return not self._training_functions or call.description in self._training_functions
 
     def _interrupt_block(self, index: int, calls: Iterable[Call], cause: str) -> None:
-        if index in self._inside:
-            self._inside.remove(index)
-            receipts = [call.receipt for call in calls]
-            self._open[index] = _Interruption(cause, self._last_blocks[index].function, receipts, was_in_block=True)
+        """Records the interruption of a process's block, unless the process has left it."""
+        activity = self._activity[index]
+        if not activity.is_inside:
+            return
+        assert activity.last_block is not None
+        activity.is_inside = False
+        receipts = [call.receipt for call in calls]
+        self._open[index] = _Interruption(cause, activity.last_block.function, receipts, was_in_block=True)

@@ -241,7 +241,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         slots = self._started
         end = slots.end()  # read first, so that the save request of a stop is never missed
         loss = None if loss is None else float(loss)
-        for slot in slots.advanced_by(int(step)):
+        for slot in slots.record_step(int(step)):
             slot._send(rank_reports.report, int(step), loss, total_steps)
         if self._checkpoints and not slots.runtime.stopped:
             self._checkpoints.at_step(int(step), loss)

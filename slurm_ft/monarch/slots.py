@@ -11,7 +11,7 @@ import math
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -169,51 +169,66 @@ def _shut_down_together(slots: list[Slot]) -> None:
         log.debug("cannot shut the worker loops down together: %r", error)
 
 
+@dataclass
+class _Position:
+    """One position in the job, which a new `Slot` fills after each restart.
+
+    Attributes:
+        process: The rank that runs its worker loops.
+        slot: Its newest slot, which may be lost, or None before the first is up.
+        why_given_up: Why the controller has given it up, or None. A node that returns can still fill it.
+        lost_at_step: The program's step when its slot was lost, until a replacement has passed that step.
+    """
+
+    process: ProcessMesh
+    slot: Slot | None = None
+    why_given_up: str | None = None
+    lost_at_step: float = -math.inf
+
+
 class Slots:
     """Keeps a worker loop in each rank of `mesh`, with one thread for each. Any thread may call the methods."""
 
     def __init__(self, mesh: ProcessMesh) -> None:
         self.runtime = cast(TrainingRuntime, mesh._runtime)
-        self._ranks = [mesh.slice(replica=number) for number in range(mesh.extent.size)]
-        self._slots: dict[int, Slot] = {}
-        self._given_up: dict[int, str] = {}
+        self._positions = [_Position(mesh.slice(replica=number)) for number in range(mesh.extent.size)]
         self._at_start: Callable[[Slot], None] = lambda slot: None
         self._step = -math.inf
-        self._lost_at: dict[int, float] = {}
         self._is_closed = False
         self._warn_once = functools.cache(log.warning)
 
     def start(self) -> None:
-        for number in range(len(self._ranks)):
+        for number in range(len(self._positions)):
             threading.Thread(target=self._follow, args=(number,), name="slurm-ft monarch", daemon=True).start()
 
     def live(self) -> list[Slot]:
         """Returns the slots that are up now, those on reachable nodes first."""
-        slots = [slot for slot in list(self._slots.values()) if not slot.lost.done()]
+        newest = [position.slot for position in self._positions]
+        slots = [slot for slot in newest if slot is not None and not slot.lost.done()]
         replicas = self.runtime.run_state.replicas
         return sorted(slots, key=lambda slot: (bool(replicas[slot.number].unreachable), slot.number))
 
-    def advanced_by(self, step: int) -> list[Slot]:
-        """Returns the slots for which this step of the program is progress.
+    def record_step(self, step: int) -> list[Slot]:
+        """Records a step of the program, and returns the slots for which it is progress.
 
         A restarted slot must first pass the step at which it was lost. Otherwise it could fail there forever, because
         progress renews its restart budget.
         """
         self._step = step
-        slots = [slot for slot in self.live() if step > self._lost_at.get(slot.number, -math.inf)]
+        slots = [slot for slot in self.live() if step > self._positions[slot.number].lost_at_step]
         for slot in slots:
-            self._lost_at.pop(slot.number, None)
+            self._positions[slot.number].lost_at_step = -math.inf
         return slots
 
     def current(self) -> list[Slot]:
         """Waits until all slots are up and returns them. Raises LaunchError."""
-        return self._wait(dict.fromkeys(range(len(self._ranks)), -1))
+        return self._await_up(range(len(self._positions)))
 
     def replacement(self, slot: Slot) -> Slot:
         """Waits for a running replacement of a lost slot and returns it. Raises LaunchError."""
         if not concurrent.futures.wait([slot.lost], self._loss_timeout).done:
             raise LaunchError(f"{slot._name} is not lost", "to replace a running slot, use job.restart")
-        return self._wait({slot.number: slot.incarnation})[0]
+        return self._await_up([slot.number], min_incarnation=slot.incarnation + 1)[0]
 
     @property
     def _loss_timeout(self) -> float:
@@ -221,21 +236,25 @@ class Slots:
         policy = self.runtime.run.spec.policy
         return policy.head_timeout + policy.agent_timeout + policy.reconnect_timeout
 
-    def _wait(self, after: dict[int, int]) -> list[Slot]:
-        """Waits until each slot number in `after` is up with a later incarnation than the one given for it."""
+    def _await_up(self, numbers: Sequence[int], min_incarnation: int = 0) -> list[Slot]:
+        """Waits until the slots with these numbers are up, and returns them. Raises LaunchError if one never will."""
         while True:
-            up = {slot.number: slot for slot in self.live() if slot.incarnation > after.get(slot.number, -1)}
-            missing = [number for number in after if number not in up]
+            up = {slot.number: slot for slot in self.live() if slot.incarnation >= min_incarnation}
+            missing = [number for number in numbers if number not in up]
             if not missing:
-                return [up[number] for number in after]
+                return [up[number] for number in numbers]
             if error := self.end():
                 raise error
             for number in missing:
-                if why := self._given_up.get(number):
-                    role = self.runtime.run.spec.roles[number]
-                    hint = f"see `slurm-ft report {self.runtime.run.paths.root}`"
-                    raise LaunchError(f"slot {number} ({role}) was given up: {why}", hint)
+                self._raise_if_given_up(number)
             time.sleep(POLL_INTERVAL)
+
+    def _raise_if_given_up(self, number: int) -> None:
+        why = self._positions[number].why_given_up
+        if why:
+            role = self.runtime.run.spec.roles[number]
+            hint = f"see `slurm-ft report {self.runtime.run.paths.root}`"
+            raise LaunchError(f"slot {number} ({role}) was given up: {why}", hint)
 
     def end(self) -> JobEnded | None:
         """Returns the error for the program if the run is stopping or has ended."""
@@ -272,21 +291,24 @@ class Slots:
                     log.warning("killed the actors of %s that had not stopped after %g s", slot._name, rank.STOP_GRACE)
 
     def _follow(self, number: int) -> None:
+        """Starts a worker loop in one position, and another after each loss, until the job ends."""
+        position = self._positions[number]
         for incarnation in itertools.count():
             slot = self._start_loop(number, incarnation)
             if slot is None or self._is_closed:
                 return
             slot.up.set_result(None)
-            self._given_up.pop(number, None)
-            self._slots[number] = slot
+            position.why_given_up = None
+            position.slot = slot
             self._at_start(slot)
             slot.lost.set_result(self._await_loss(slot))
-            self._lost_at[number] = self._step
+            position.lost_at_step = self._step
 
     def _start_loop(self, number: int, incarnation: int) -> Slot | None:
-        """Returns None if the job ends first. The call waits while the controller restarts the rank."""
+        """Starts a worker loop, or returns None if the job ends first. Waits while the controller restarts the rank."""
         run = self.runtime.run
-        process = self._ranks[number]
+        position = self._positions[number]
+        process = position.process
         while not (self._is_closed or self.end()):
             try:
                 call = process.call_one(rank.start, str(run.files.secret), run.spec.replica.environment)
@@ -294,7 +316,7 @@ class Slots:
             except (SupervisionError, UsageError):
                 time.sleep(POLL_INTERVAL)
             except SlurmFTError as error:
-                self._given_up[number] = error.message
+                position.why_given_up = error.message
                 time.sleep(RETRY_INTERVAL)  # a node may return
             else:
                 role = run.spec.roles[number]
@@ -302,7 +324,7 @@ class Slots:
         return None
 
     def _await_loss(self, slot: Slot) -> str:
-        """Returns why the slot is lost."""
+        """Waits until the slot is lost, and returns why."""
         why = "its worker loop was shut down"
         try:
             call = slot._call(rank.watch, slot.address)

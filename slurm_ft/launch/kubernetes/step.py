@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
@@ -43,7 +42,7 @@ class KubernetesStep(CoupledStep):
     ) -> None:
         """If `on_no_room` is given, it is called and the job step ends when a pod stays unschedulable."""
         self._on_no_room = on_no_room
-        self._unschedulable_since = math.inf
+        self._unschedulable_since: float | None = None  # only with `on_no_room`
         self._eviction: Ended | None = None
         self._api = api
         self._pods = pods
@@ -63,21 +62,33 @@ class KubernetesStep(CoupledStep):
             ended = await self._create_task
         else:
             self._eviction = await self._missed_eviction()
-        while ended is None:
+        if ended is None:
+            ended = await self._watch_pods()
+        await self._clean_up()
+        return self._eviction or ended
+
+    async def _watch_pods(self) -> Ended:
+        """Waits until the job step has a result, and meanwhile tells the user why its pods are pending."""
+        while True:
             self._changed.clear()
             pods = {name: await self._pods.get(name) for name in self._manifests}
             if self._eviction is None:
                 self._eviction = _eviction(pods)  # remembered, because the pod is about to disappear
-            ended = step_result(pods, self._cancelled) or self._check_room(pods)
-            if ended is None:
-                self._report(_first_pending_reason(pods))
-                # No pod changes while one stays unschedulable, so EXCLUSION_TIMEOUT needs polling.
-                is_waiting_for_room = self._unschedulable_since < math.inf
-                await self._pause(RETRY_DELAY if is_waiting_for_room else None)
-            elif not self._cancelled and (index := _first_failed(pods)) is not None:
-                await self._agent_failed(index, self._eviction or ended)
-        await self._clean_up()
-        return self._eviction or ended
+            ended = step_result(pods, self._cancelled)
+            if ended is not None:
+                break
+            self._update_room_timer(pods)
+            if self._is_out_of_room():
+                ended = self._give_up_on_room()
+                break
+            self._report(_first_pending_reason(pods))
+            # No pod changes while one stays unschedulable, so EXCLUSION_TIMEOUT needs polling.
+            is_waiting_for_room = self._unschedulable_since is not None
+            await self._pause(RETRY_DELAY if is_waiting_for_room else None)
+        failed = None if self._cancelled else _first_failed(pods)
+        if failed is not None:
+            await self._agent_failed(failed, self._eviction or ended)
+        return ended
 
     async def _missed_eviction(self) -> Ended | None:
         """Looks for an adopted pod that was removed together with the head. A pod that has crashed stays listed."""
@@ -86,15 +97,21 @@ class KubernetesStep(CoupledStep):
                 return Ended(None, f"pod {name} was deleted", evicted=True)
         return None
 
-    def _check_room(self, pods: Mapping[str, Manifest | None]) -> Ended | None:
-        """Ends the job step if it has a callback for that, and a pod has been unschedulable for EXCLUSION_TIMEOUT."""
+    def _update_room_timer(self, pods: Mapping[str, Manifest | None]) -> None:
+        """Starts the timer when a pod becomes unschedulable, and stops it once none is."""
         lacks_room = any(pod and is_unschedulable(pod) for pod in pods.values())
         if self._on_no_room is None or not lacks_room:
-            self._unschedulable_since = math.inf
-            return None
-        self._unschedulable_since = min(self._unschedulable_since, time.monotonic())
-        if time.monotonic() - self._unschedulable_since < EXCLUSION_TIMEOUT:
-            return None
+            self._unschedulable_since = None
+        elif self._unschedulable_since is None:
+            self._unschedulable_since = time.monotonic()
+
+    def _is_out_of_room(self) -> bool:
+        since = self._unschedulable_since
+        return since is not None and time.monotonic() - since >= EXCLUSION_TIMEOUT
+
+    def _give_up_on_room(self) -> Ended:
+        """Calls `on_no_room`, and returns the job step's result."""
+        assert self._on_no_room is not None
         self._on_no_room()
         return Ended(None, "no other node has room, so the excluded nodes get another try", unanswered=True)
 

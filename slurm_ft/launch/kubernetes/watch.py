@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
-import time
-from collections.abc import Mapping
 from typing import Protocol
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import STEP_EXISTS, Replica, State
+from slurm_ft.core.state import STEP_EXISTS, Replica
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.base import StandbyRequest, StepRequest, StopRequests, SupervisorView
 from slurm_ft.launch.kubernetes.api import Api, Busy, RequestRefused
-from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, KILL_GRACE, MAY_EXIT, STEP, Manifest
+from slurm_ft.launch.kubernetes.evictions import Evictions
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, KILL_GRACE, STEP, Manifest
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, is_terminating, node_of
-from slurm_ft.launch.kubernetes.termination import run_outlasts
 from slurm_ft.run_folder.paths import RunPaths
 
 POD_INTERVAL = 0.25
@@ -54,8 +51,7 @@ class KubernetesWatch:
         self._supervisor = supervisor
         self._stopper = stopper
         self._epoch = epoch
-        self._may_wait: dict[str, bool] = {}  # whether each evicted pod waits to be released
-        self._saved_for: dict[str, float] = {}  # when a checkpoint was requested for each evicted pod
+        self._evictions = Evictions(spec, launcher.api, launcher.pods, supervisor, stopper, self._owners)
 
     async def run(self) -> None:
         await asyncio.gather(self._watch_job(), self._watch_pods())
@@ -107,7 +103,7 @@ class KubernetesWatch:
                 self._record_placement(name, pod)
         for name in obsolete:
             await asyncio.to_thread(self._api.delete, "Pod", name, KILL_GRACE)
-        await self._release({name: pod for name, pod in pods.items() if is_evicted(pod)})
+        await self._evictions.release({name: pod for name, pod in pods.items() if is_evicted(pod)})
 
     def _is_on_spare(self, pod: Manifest) -> bool:
         """Returns whether the pod is the standby of a spare node, and is not being deleted."""
@@ -121,17 +117,6 @@ class KubernetesWatch:
         node = node_of(pod)
         if node and self._supervisor.state.nodes.get(host) != node:
             self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
-
-    async def _release(self, evicted: Mapping[str, Manifest]) -> None:
-        """Lets evicted pods exit, after a checkpoint if one is needed."""
-        if unseen := evicted.keys() - self._may_wait.keys():
-            may_wait = await asyncio.to_thread(run_outlasts, self._api, evicted[min(unseen)])
-            self._may_wait |= dict.fromkeys(unseen, may_wait)
-        held = {name: pod for name, pod in evicted.items() if self._may_wait[name]}
-        if not held:
-            return
-        for name in self._prepare_evictions(held, self._owners()):
-            await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {MAY_EXIT: "true"}}})
 
     def _owners(self) -> dict[str, Replica]:
         """Maps the pods of the current job steps to their replicas."""
@@ -158,45 +143,6 @@ class KubernetesWatch:
         # A standby that was not ready in time holds the GPUs that the replica's own pod needs.
         launched = (replica for replica in self._supervisor.state.replicas if replica.state in STEP_EXISTS)
         return any(labels[HOST] in replica.hosts for replica in launched)
-
-    def _prepare_evictions(self, evicted: Mapping[str, Manifest], owners: Mapping[str, Replica]) -> list[str]:
-        """Requests a checkpoint unless the other replicas train on. Returns the pods that may exit now."""
-        program = self._spec.replica
-        waiting = [name for name, pod in evicted.items() if MAY_EXIT not in pod["metadata"]["labels"]]
-        # A program that exits after its save signal would appear to have finished.
-        can_save = not program.save_signal or program.periodic_signal
-        training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
-        new = training - self._saved_for.keys()
-        if new and can_save and not self._others_train_on(owners):
-            self._saved_for |= dict.fromkeys(new, time.monotonic())
-            first = min(new)
-            self._request_save(first, evicted[first])
-        return [name for name in waiting if name not in training or not self._is_saving(name, owners[name])]
-
-    def _request_save(self, name: str, pod: Manifest) -> None:
-        """Requests a checkpoint, which may use the pod's grace period except for the time to stop its ranks."""
-        policy = self._spec.policy
-        grace = pod["spec"].get("terminationGracePeriodSeconds", 0)
-        self._stopper.save(f"pod {name} is being evicted", max(policy.save_within, grace - policy.stop_grace))
-
-    def _others_train_on(self, owners: Mapping[str, Replica]) -> bool:
-        """Returns whether a quorum stays. Fewer replicas have the state too, but may be unable to save it later."""
-        state = self._supervisor.state
-        pods = self._launcher.pods.current
-        staying = {name for name, pod in pods.items() if not is_terminating(pod) and not is_evicted(pod)}
-        leaving = {replica.id for name, replica in owners.items() if name not in staying}
-        others = sum(replica.state is State.TRAINING and replica.id not in leaving for replica in state.replicas)
-        return state.uses_torchft and others >= state.required_replicas(self._spec.policy.min_replicas)
-
-    def _is_saving(self, pod: str, replica: Replica) -> bool:
-        """Returns whether the replica of an evicted pod may still be writing its checkpoint.
-
-        A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`.
-        """
-        state = self._supervisor.state
-        waited = time.monotonic() - self._saved_for.get(pod, -math.inf)
-        unconfirmed = bool(self._spec.replica.save_signal) and waited < self._spec.policy.save_within
-        return unconfirmed or state.save is not None or state.is_writing(replica)
 
 
 def _is_standby(pod: Manifest) -> bool:

@@ -23,7 +23,8 @@ import signal
 import sys
 import threading
 import traceback
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_FAILED, UsageError
@@ -57,19 +58,78 @@ class _ConstructorFailed(Exception):
         self.payload = payload
 
 
+class _Actor(NamedTuple):
+    """An actor. In a training mesh, `inputs` describes its constructor's arguments, for `keep`."""
+
+    instance: Any
+    inputs: list[str] | None
+
+
+@dataclass
+class _Rendezvous:
+    """A rendezvous in which the main thread waits. The event loop delivers the client's replies; the first counts."""
+
+    is_answered: threading.Event = field(default_factory=threading.Event)
+    reply: Header = field(default_factory=dict)
+
+    def answer(self, reply: Header) -> None:
+        if not self.is_answered.is_set():
+            self.reply = reply
+            self.is_answered.set()
+
+
+class _Cancellations:
+    """Cancels calls, whether they are running or have yet to start. Create it in the main thread.
+
+    Attributes:
+        running: The sync call that may be interrupted now. The main thread sets it.
+    """
+
+    def __init__(self) -> None:
+        self.running: int | None = None
+        self._main_thread = threading.get_ident()
+        self._cancelled: set[int] = set()
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # the async calls
+
+    def cancel(self, call: int) -> None:
+        """Interrupts a running call, or marks it so that it is skipped when its turn comes."""
+        if len(self._cancelled) > MAX_CANCELLED:
+            self._cancelled.clear()
+        self._cancelled.add(call)
+        if call in self._tasks:
+            self._tasks[call].cancel()
+        elif self.running == call:
+            signal.pthread_kill(self._main_thread, INTERRUPT)
+
+    def on_interrupt(self, number: int, frame: object) -> None:
+        """Handles INTERRUPT. The call that it was sent for may have ended meanwhile."""
+        if self.running in self._cancelled:
+            raise _Cancelled
+
+    def add_task(self, call: int, task: asyncio.Task[None]) -> None:
+        """Makes an async call cancellable, and cancels it if that was requested before it started."""
+        self._tasks[call] = task
+        task.add_done_callback(lambda _: self._tasks.pop(call, None))
+        if call in self._cancelled:
+            task.cancel()
+
+    def is_cancelled(self, call: int | None) -> bool:
+        return call in self._cancelled
+
+    def forget(self, call: int) -> None:
+        self._cancelled.discard(call)
+
+
 class Worker:
     """Holds the actors of one process, and executes the calls that arrive on its two connections."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._config = config
-        self._actors: dict[int, Any] = {}
-        self._actor_inputs: dict[int, list[str]] = {}
-        self._dropped: set[int] = set()
-        self._deferred: dict[int, list[tuple[Header, bytes]]] = {}
-        self._cancelled: set[int] = set()
-        self._running: int | None = None
-        self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._pending_rendezvous: dict[str, tuple[threading.Event, list[Header]]] = {}
+        self._actors: dict[int, _Actor | _ConstructorFailed] = {}
+        self._dropped: set[int] = set()  # the numbers of the stopped actors
+        self._deferred: dict[int, list[tuple[Header, bytes]]] = {}  # async calls that wait for an actor's constructor
+        self._cancellations = _Cancellations()
+        self._pending_rendezvous: dict[str, _Rendezvous] = {}
         self._send_lock = threading.Lock()
         self._main_thread = threading.get_ident()
         self._loop = asyncio.new_event_loop()
@@ -79,7 +139,7 @@ class Worker:
 
     def run(self) -> None:
         """Serves calls until the host process closes the connection."""
-        signal.signal(INTERRUPT, self._on_interrupt)
+        signal.signal(INTERRUPT, self._cancellations.on_interrupt)
         connected = threading.Event()
         threading.Thread(target=self._serve_loop, args=(connected,), name="slurm-ft-mesh", daemon=True).start()
         if not connected.wait(30):
@@ -122,9 +182,7 @@ class Worker:
 
     def _on_control(self, _: FramedConnection, header: Header, payload: bytes) -> None:
         if header["k"] == "met" and header["key"] in self._pending_rendezvous:
-            event, response = self._pending_rendezvous[header["key"]]
-            response.append(header)
-            event.set()
+            self._pending_rendezvous[header["key"]].answer(header)
         elif header["k"] == "lost":
             for callback in list(self._link.on_loss):
                 callback(header)
@@ -134,17 +192,7 @@ class Worker:
         elif header["k"] == "call":
             self._call_async(header, payload)
         elif header["k"] == "cancel":
-            self._cancel(header["i"])
-
-    def _cancel(self, call: int) -> None:
-        """Interrupts a running call, or marks it so that it is skipped when its turn comes."""
-        if len(self._cancelled) > MAX_CANCELLED:
-            self._cancelled.clear()
-        self._cancelled.add(call)
-        if call in self._tasks:
-            self._tasks[call].cancel()
-        elif self._running == call:
-            signal.pthread_kill(self._main_thread, INTERRUPT)
+            self._cancellations.cancel(header["i"])
 
     def _call_async(self, header: Header, payload: bytes) -> None:
         """Starts an async call, or defers it while the main thread is still constructing its actor."""
@@ -162,31 +210,30 @@ class Worker:
         for header, payload in self._deferred.pop(number, []):
             self._call_async(header, payload)
 
-    def _on_interrupt(self, number: int, frame: object) -> None:
-        if self._running is not None and self._running in self._cancelled:
-            raise _Cancelled
-
     # The main thread.
 
     def _handle(self, header: Header, payload: bytes) -> None:
         """Executes a message of the data connection: a sync call, or the creation or deletion of an actor."""
-        call: int = header["i"]
         if header["k"] == "drop":
             self._dropped.add(header["a"])
             self._actors.pop(header["a"], None)
-            self._actor_inputs.pop(header["a"], None)
-            return
+        else:
+            self._run_and_respond(header, payload)
+
+    def _run_and_respond(self, header: Header, payload: bytes) -> None:
+        """Runs a sync call or a constructor, and sends its outcome unless it was canceled."""
+        call: int = header["i"]
         try:
-            self._running = call
+            self._cancellations.running = call
             try:
-                if call in self._cancelled:
+                if self._cancellations.is_cancelled(call):
                     raise _Cancelled
                 set_context(self._context(header))
                 result = self._spawn(header, payload) if header["k"] == "spawn" else self._call(header, payload)
             finally:
-                self._running = None  # interrupting a partly sent response would corrupt the stream
+                self._cancellations.running = None  # interrupting a partly sent response would corrupt the stream
         except _Cancelled:
-            self._cancelled.discard(call)
+            self._cancellations.forget(call)
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as error:
@@ -217,9 +264,8 @@ class Worker:
         """Creates an actor. If its constructor raises, keeps the error for later calls, or exits if it is "vital"."""
         try:
             cls, args, kwargs = pickle.loads(payload)
-            if self._config.get("is_rank"):
-                self._actor_inputs[header["a"]] = call_inputs.describe((args, kwargs))
-            self._actors[header["a"]] = self._invoke(header, cls, args, kwargs)
+            inputs = call_inputs.describe((args, kwargs)) if self._config.get("is_rank") else None
+            self._actors[header["a"]] = _Actor(self._invoke(header, cls, args, kwargs, inputs), inputs)
         except (SystemExit, KeyboardInterrupt, _Cancelled):
             raise
         except BaseException as error:
@@ -245,37 +291,31 @@ class Worker:
         if actor is None:
             raise UsageError(f"the actor of {header['what']} was stopped")
         args, kwargs = pickle.loads(payload)
-        return self._invoke(header, getattr(actor, header["m"]), args, kwargs)
+        return self._invoke(header, getattr(actor.instance, header["m"]), args, kwargs, actor.inputs)
 
-    def _invoke(self, header: Header, function: Any, args: Any, kwargs: Any) -> Any:
+    def _invoke(
+        self, header: Header, function: Any, args: Any, kwargs: Any, actor_inputs: list[str] | None = None
+    ) -> Any:
         """Calls the user's function. For a sync call, exposes the arguments by which `keep` recognizes a training."""
         if threading.get_ident() != self._main_thread:  # an async call cannot train
             return function(*args, **kwargs)
-        actor = self._actor_inputs.get(header["a"]) if "a" in header else None
-        with call_inputs.running(header.get("m"), args, kwargs, actor, function):
+        with call_inputs.running(header.get("m"), args, kwargs, actor_inputs, function):
             return function(*args, **kwargs)
 
     def _start_task(self, context: contextvars.Context, header: Header, coroutine: Any) -> None:
-        call: int = header["i"]
         task = self._loop.create_task(self._await_and_respond(header, coroutine), name=header.get("a"), context=context)
-        self._tasks[call] = task
-        task.add_done_callback(lambda _: self._tasks.pop(call, None))
-        if call in self._cancelled:
-            task.cancel()
+        self._cancellations.add_task(header["i"], task)
 
     async def _await_and_respond(self, header: Header, coroutine: Any) -> None:
         try:
             self._send_result(header, await coroutine)
         except asyncio.CancelledError as error:
-            if header["i"] not in self._cancelled:  # the client did not cancel, so it still expects a response
+            if not self._cancellations.is_cancelled(header["i"]):  # the client still expects a response
                 self._send_error(header, error)
-            self._cancelled.discard(header["i"])
+            self._cancellations.forget(header["i"])
         except (SystemExit, KeyboardInterrupt) as error:
             # Left to asyncio, this would end only the event loop thread and not the process.
-            code = error.code if isinstance(error, SystemExit) else 1
-            if code is None:  # a plain `sys.exit()`
-                code = 0
-            os._exit(code if isinstance(code, int) else 1)
+            os._exit(_exit_code(error))
         except BaseException as error:
             self._send_error(header, error)
 
@@ -311,24 +351,24 @@ class Worker:
         """Blocks until all `ranks` have joined the rendezvous, and returns the value that one of them supplied."""
         if threading.get_ident() != self._main_thread:
             raise UsageError("a rendezvous is only possible in a sync function", "use `def` instead of `async def`")
-        event, response = self._pending_rendezvous.setdefault(key, (threading.Event(), []))
+        rendezvous = self._pending_rendezvous.setdefault(key, _Rendezvous())
         try:
             # defer cancellation until the message is sent
-            call = self._running
-            self._running = None
+            call = self._cancellations.running
+            self._cancellations.running = None
             try:
                 self._send({"k": "meet", "key": key, "i": call, "of": ranks, "v": value})
             finally:
-                self._running = call
-            if call in self._cancelled:
+                self._cancellations.running = call
+            if self._cancellations.is_cancelled(call):
                 raise _Cancelled
-            if not event.wait(timeout):
+            if not rendezvous.is_answered.wait(timeout):
                 raise TimeoutError(f"not all processes joined the rendezvous within {timeout:g} s")
         finally:
             del self._pending_rendezvous[key]
-        if "error" in response[0]:
-            raise MeshError(response[0]["error"])
-        return str(response[0]["v"])
+        if "error" in rendezvous.reply:
+            raise MeshError(rendezvous.reply["error"])
+        return str(rendezvous.reply["v"])
 
 
 async def _cancel_other_tasks() -> None:
@@ -336,6 +376,14 @@ async def _cancel_other_tasks() -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _exit_code(error: SystemExit | KeyboardInterrupt) -> int:
+    if not isinstance(error, SystemExit):
+        return 1
+    if error.code is None:  # a plain `sys.exit()`
+        return 0
+    return error.code if isinstance(error.code, int) else 1
 
 
 def _encode_error(header: Header, error: BaseException, prefix: str) -> tuple[Header, bytes]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -13,10 +12,8 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from slurm_ft import env
-from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
-from slurm_ft.head.requeue import is_requeued
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.local.launcher import LocalLauncher
@@ -31,9 +28,11 @@ from slurm_ft.mesh.arguments import validate_options, validate_parts, validate_s
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.runtime import Runtime, get_loop, outcome_of
-from slurm_ft.mesh.calls.state import Handler, MeshState, run_name
+from slurm_ft.mesh.calls.state import Handler, MeshState
+from slurm_ft.mesh.configuration import HostOptions, host_config, worker_config
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
+from slurm_ft.mesh.folders import RunFolders
 from slurm_ft.mesh.lifetime.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.training.training_run import TrainingRun
@@ -44,7 +43,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.config import Settings
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
-from slurm_ft.util import search_path, secrets
+from slurm_ft.util import secrets
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
 
@@ -332,8 +331,10 @@ class Allocation:
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
         variables = dict(environment or {})
+        folders = RunFolders(folder, self.runs, self.job_id, self._job_environ, self._is_local, self.is_repeatable)
         if restart == "replica":
-            paths = RunPaths(run_dir or self._training_directory(name, folder))
+            taken = [run.paths.root for run in self._training_runs]
+            paths = RunPaths(run_dir or folders.for_training_mesh(name, taken))
             mesh_state = MeshState(name, paths, layout, extent, policy)
             command = (sys.executable, *MESH_WORKER, *preload)
             # A restart must not be given an old copy of a file that the client has rewritten between two calls.
@@ -341,12 +342,11 @@ class Allocation:
             return self._start_run(mesh_state, mesh_state.run_spec(replica, self.kind), owner, fault_hook, shared)
 
         mesh_id = secrets.token_hex(4)
-        paths = RunPaths(self._default_directory(mesh_id, folder))
+        paths = RunPaths(folders.for_default_mesh(mesh_id))
         mesh_state = MeshState(name, paths, layout, extent, policy)
-        config = _worker_config(mesh_state)
-        config |= {"preload": list(preload), "environment": variables, "temporary": self._is_temporary(folder)}
+        options = HostOptions(list(preload), variables, folders.is_temporary)
         with self._reserving(mesh_state, shared):
-            runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
+            runtime = self._new_actor_runtime(mesh_state, mesh_id, options, owner, fault_hook)
         started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
         return self._add_mesh(runtime, started)
@@ -404,7 +404,7 @@ class Allocation:
         mesh_state.policy = run.spec.policy  # with the settings
         runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
         started = Call(next_id(), mesh_state.extent.region, "mesh startup")
-        runtime.start(self.address, started, _worker_config(mesh_state), writes_job_log=self._is_launched)
+        runtime.start(self.address, started, worker_config(mesh_state), writes_job_log=self._is_launched)
         return self._add_mesh(runtime, started)
 
     def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
@@ -417,29 +417,24 @@ class Allocation:
         return ProcessMesh(runtime, runtime.mesh_state.extent.region, started)
 
     def _new_actor_runtime(
-        self, mesh_state: MeshState, mesh_id: str, config: dict[str, Any], owner: object, fault_hook: Handler
+        self, mesh_state: MeshState, mesh_id: str, options: HostOptions, owner: object, fault_hook: Handler
     ) -> ActorRuntime:
         """Applies the settings to a default mesh, creates its run folder, and returns its runtime."""
         settings = valid_settings()
-        replica = ReplicaSpec((), environment=config["environment"])
+        replica = ReplicaSpec((), environment=options.environment)
         spec = with_settings(mesh_state.run_spec(replica, self.kind), settings, os.environ)
         mesh_state.policy = used_policy(mesh_state.policy, spec.policy)
         network = self._network_variables(settings)
         paths = mesh_state.paths
         paths.create()
         make_keys(paths)
-        own = {
-            "environment": {**network, **spec.replica.environment},
-            "size": mesh_state.extent.size,
-            "client": os.getpid(),
-            "rank_settings": _rank_settings(mesh_state.policy),
-        }
-        write_json(paths.mesh, config | own, 0o600)
+        options = replace(options, environment={**network, **spec.replica.environment})
+        write_json(paths.mesh, host_config(mesh_state, options), 0o600)
         hosts = (*self.hosts, *self._pool.hosts)
         session = Session(mesh_id, self.job_id or f"L{os.getpid()}", hosts, task=array_task(self.environ or {}))
         files = RunFiles(mesh_state, self.kind, session)
         runtime = ActorRuntime(
-            mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, config["temporary"], self._why_job_ends
+            mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, options.is_temporary, self._why_job_ends
         )
         expects_requeue = self.is_repeatable and not self._training_runs
         warn_of_ignored(f"mesh {mesh_state.name}", mesh_state.policy, expects_requeue, settings.without(USED_FIELDS))
@@ -464,58 +459,3 @@ class Allocation:
         run = TrainingRun(paths, spec, hosts, environ)
         self._training_runs.append(run)
         return run
-
-    def _training_directory(self, name: str, folder: str | Path | None) -> Path:
-        """Returns the default run folder of a training mesh. Raises UsageError if another mesh has had that folder.
-
-        Only a program that is called again gets the same folder twice. Any other program may train something else.
-        """
-        runs = folder or self._runs_directory
-        stem = f"{run_name(name)}-{self.job_id}" if self.job_id else run_name(name)
-        if not (self.is_repeatable and self.job_id):
-            if is_requeued(self._job_environ):
-                log.warning("mesh %s starts a new run in this requeued job; to continue one, pass run_dir", name)
-            return Path(runs, f"{stem}-{secrets.token_hex(4)}")
-        paths = RunPaths(Path(runs, stem))
-        if any(run.paths.root == paths.root for run in self._training_runs):
-            hint = "give each its own name, by which it finds its run after a requeue"
-            raise UsageError(f"this program has two training meshes named {name}", hint)
-        return paths.root
-
-    def _default_directory(self, mesh_id: str, folder: str | Path | None) -> Path:
-        """Returns the run folder of a default mesh. Creates it if it is temporary."""
-        if self._is_temporary(folder):
-            return Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
-        if folder is not None:
-            return Path(folder, f"mesh-{mesh_id}")
-        if self._is_local:
-            return Path(self.runs, f"mesh-{mesh_id}")
-        return Path(self._runs_directory, f"mesh-{self.job_id}-{mesh_id}")
-
-    def _is_temporary(self, folder: str | Path | None) -> bool:
-        """Returns whether the run folder of a default mesh is removed when the mesh stops."""
-        return folder is None and self._is_local and not self.runs
-
-    @property
-    def _runs_directory(self) -> str:
-        return self.runs or self._job_environ.get(env.RUNS) or "runs"
-
-
-def _worker_config(mesh_state: MeshState) -> dict[str, Any]:
-    """Returns what a worker of either kind of mesh needs to know about it."""
-    return {
-        "name": mesh_state.name,
-        "labels": mesh_state.extent.labels,
-        "sizes": mesh_state.extent.sizes,
-        "per_host": mesh_state.per_host,
-        "sys_path": search_path.describe(),
-    }
-
-
-def _rank_settings(policy: Policy) -> dict[str, object]:
-    """Returns the fields of a `RankContext` that come from the policy (agentless_rank.py)."""
-    return {
-        "min_replicas": policy.min_replicas,
-        "timeouts": timeouts.encode(timeouts.rank_timeouts(policy)),
-        "quorum_retries": timeouts.quorum_retries(policy),
-    }

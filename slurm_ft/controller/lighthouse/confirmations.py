@@ -73,7 +73,8 @@ class Confirmations:
         return self._held_back.judge(peer.replica, request) if peer else Ruling("this attempt has failed")
 
     def _reply(self, name: bytes, request: Confirm, ruling: Ruling) -> None:
-        reply = Confirmed(type="confirmed", id=request["id"], received=request["received"], refusal=ruling.refusal)
+        refusal = ruling.refusal or ""
+        reply = Confirmed(type="confirmed", id=request["id"], received=request["received"], refusal=refusal)
         self._peers.send(name, reply | {"wait": ruling.wait})
 
     def _outsiders(self) -> set[bytes]:

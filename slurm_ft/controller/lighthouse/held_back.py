@@ -42,9 +42,9 @@ SAVE_AFTER = 60.0
 
 
 class Ruling(NamedTuple):
-    """Why a quorum must not commit, or ''. With `wait`, another quorum would be of no use yet."""
+    """Why a quorum must not commit, or None if it may. With `wait`, another quorum would be of no use yet."""
 
-    refusal: str = ""
+    refusal: str | None = None
     wait: bool = False
 
 
@@ -107,6 +107,7 @@ class HeldBack:
         return [number for number in absent if number in running and not self._state.replicas[number].unreachable]
 
     def judge(self, sender: int, request: Confirm) -> Ruling:
+        """Brings the waits for newer states up to date, and rules whether the sender's quorum may commit."""
         self._supervisor.flush_all_commits()
         state = self._state
         members = self._training.progress.members
@@ -116,37 +117,36 @@ class HeldBack:
             return Ruling("this attempt has failed")
         finished = {replica.id for replica in state.replicas if holders.has_finished(replica, state)}
         peers = [number for number in members if number in running or number in finished]
-        newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
-        if not newer:
-            if self._must_load_checkpoint(proposal):
-                return Ruling(self._restart_members(proposal))
-            self._note_repetition(sender, holders.repeated_steps(proposal, peers, state))
-            return Ruling()
-        self._hangs.held_back(time.monotonic())
-        self._note_held(proposal, newer[0])
-        return Ruling(holders.describe(newer[0]), wait=not any(map(self._hangs.all_ranks_wait, newer)))
+        newer = holders.newer_holders(proposal, peers, state)
+        for holder in newer:
+            self._begin_hold(holder)
+            self._advance_hold(holder, proposal)
 
-    def _hold_of(self, holder: Replica) -> _Hold:
+        awaited = [holder for holder in newer if not self._holds[holder.id].has_expired]
+        if awaited:
+            self._hangs.held_back(time.monotonic())
+            self._note_held(proposal, awaited[0])
+            return Ruling(holders.describe(awaited[0]), wait=not any(map(self._hangs.all_ranks_wait, awaited)))
+        if self._must_load_checkpoint(proposal):
+            return Ruling(self._restart_members(proposal))
+        self._note_repetition(sender, holders.repeated_steps(proposal, peers, state))
+        return Ruling()
+
+    def _begin_hold(self, holder: Replica) -> None:
+        """Starts to time the wait for the holder's current state, unless that is being timed."""
         hold = self._holds.get(holder.id)
         if hold is None or (hold.attempt, hold.sync_steps) != (holder.attempt, holder.held_steps):
             saved_step = self._state.saved_steps.get(SHARED)
-            hold = self._holds[holder.id] = _Hold(holder.attempt, holder.held_steps, self._clock(), saved_step)
-        return hold
+            self._holds[holder.id] = _Hold(holder.attempt, holder.held_steps, self._clock(), saved_step)
 
-    def _counts(self, holder: Replica, proposal: Proposal) -> bool:
-        """Returns whether the holder is still waited for, and asks it to save in time."""
-        state = self._state
-        hold = self._hold_of(holder)
+    def _advance_hold(self, holder: Replica, proposal: Proposal) -> None:
+        """Asks the holder to save in time, and ends the wait for it once that has lasted too long."""
+        hold = self._holds[holder.id]
         waited = self._clock() - hold.since
-        if hold.has_expired:
-            return False
-        is_being_saved = any(map(state.is_saving, state.replicas)) and waited < self._policy.save_timeout
-        has_trained_on = max(holder.furthest or 0, holder.held_steps) > state.saved_steps.get(SHARED, 0)
-        is_final = state.writes.final_ids and not has_trained_on
-        if holder.has_finished or is_final or is_being_saved:
-            return True
+        if hold.has_expired or self._is_exempt_from_timeout(holder, waited):
+            return
         is_time_to_save = waited >= min(SAVE_AFTER, self._policy.outage_timeout / 2)
-        if is_time_to_save and not hold.was_asked_to_save and not state.stop:
+        if is_time_to_save and not hold.was_asked_to_save and not self._state.stop:
             hold.was_asked_to_save = True
             self._save(f"the other replicas cannot heal from replica {holder.id}", self._policy.outage_timeout - waited)
         if waited >= self._policy.outage_timeout or self._blocks_last_save(hold, proposal):
@@ -155,7 +155,14 @@ class HeldBack:
                 f"warning: replica {holder.id} has not shared its state of sync step {holder.held_steps - 1} within "
                 f"{waited:.0f} s, so the others continue without it; --outage-timeout sets this limit"
             )
-        return not hold.has_expired
+
+    def _is_exempt_from_timeout(self, holder: Replica, waited: float) -> bool:
+        """Returns whether the holder's state is the result of the training, or a checkpoint is in progress."""
+        state = self._state
+        has_trained_on = max(holder.furthest or 0, holder.held_steps) > state.saved_steps.get(SHARED, 0)
+        is_final = bool(state.writes.final_ids) and not has_trained_on
+        is_being_saved = any(map(state.is_saving, state.replicas)) and waited < self._policy.save_timeout
+        return holder.has_finished or is_final or is_being_saved
 
     def _blocks_last_save(self, hold: _Hold, proposal: Proposal) -> bool:
         """Returns whether a stop is running out of time, and the sender has work that is better than no checkpoint."""
@@ -167,7 +174,7 @@ class HeldBack:
 
     def _note_held(self, proposal: Proposal, holder: Replica) -> None:
         """Records that the quorum's members wait for `holder`, unless the log already says so."""
-        hold = self._hold_of(holder)
+        hold = self._holds[holder.id]
         members = sorted({proposal.sender, *proposal.quorum})
         held = {number: (self._state.replicas[number].attempt, hold) for number in members}
         if all(self._held.get(number) == entry for number, entry in held.items()):

@@ -30,6 +30,7 @@ SLOW_START = 10.0
 RAISE_FACTOR = 2.0
 LOWER_FACTOR = 4.0
 """The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
+JOB_BOUNDARIES = (Kind.RUN_STARTED, Kind.RUN_ENDED)
 
 
 def uses_sync_intervals(command: Sequence[str]) -> bool:
@@ -39,6 +40,98 @@ def uses_sync_intervals(command: Sequence[str]) -> bool:
 
 
 @dataclass
+class _Job:
+    """What is known only of the current job. Times are those of the event log.
+
+    Attributes:
+        newest: Its newest commit.
+        joined_at: When each replica first created its Manager.
+        training_since: When each replica's attempt last voted.
+        first_commit_seconds: The time until its first commit. A restarted Lighthouse must see why it was restarted.
+    """
+
+    newest: Commits | None = None
+    joined_at: dict[int, float] = field(default_factory=dict)
+    training_since: dict[int, float] = field(default_factory=dict)
+    first_commit_seconds: float = 0.0
+
+
+class _SyncPace:
+    """Measures the time between sync steps from the event log.
+
+    Attributes:
+        trains_between: Whether a sync step covers several training steps.
+        now: The time up to which the log has been read.
+    """
+
+    def __init__(self, trains_between: bool) -> None:
+        self.trains_between = trains_between
+        self.now = 0.0
+        self._job = _Job()
+        self._samples: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self._longest_training = 0.0  # of any replica since its last sync step
+
+    def observe(self, event: Event) -> None:
+        self.now = event.t
+        if event.kind in JOB_BOUNDARIES:
+            self._job = _Job()
+        elif event.kind is Kind.COMMITS:
+            for replicas, commits in from_record(event):
+                self._on_votes(replicas, commits)
+        elif event.replica is not None:
+            self._observe_replica(event.replica, event)
+
+    def _observe_replica(self, replica: int, event: Event) -> None:
+        job = self._job
+        if event.kind is Kind.RANKS_STARTED:
+            job.training_since.pop(replica, None)
+        elif event.kind is Kind.MEMBER:
+            job.joined_at.setdefault(replica, event.t)
+        elif event.kind is Kind.COMMIT:
+            self._on_votes([replica], from_event(event))
+        elif event.kind is Kind.PROGRESS and replica in job.training_since:
+            trained = occurred_at(event) - job.training_since[replica]
+            self._longest_training = max(self._longest_training, trained)
+
+    def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
+        """Samples each sync step once, however many replicas report it, so that one stall cannot move the median."""
+        job = self._job
+        job.training_since.update(dict.fromkeys(replicas, commits.ended))
+        self._longest_training = 0.0
+        before = job.newest
+        is_known = before is not None and commits.quorum_id == before.quorum_id and commits.last <= before.last
+        if is_known or not commits.committed:
+            return
+        job.newest = commits
+        if before is None:
+            if len(job.joined_at) > 1:
+                job.first_commit_seconds = commits.began - max(job.joined_at.values())
+        elif commits.first == before.last + 1:
+            self._samples.append(max(0.0, commits.began - before.ended))
+        self._samples.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
+        if self.is_reliable and commits.lost > 1:
+            self.trains_between = True
+
+    @property
+    def is_reliable(self) -> bool:
+        return len(self._samples) >= MIN_SAMPLES
+
+    @property
+    def median(self) -> float:
+        return median_low(self._samples)
+
+    @property
+    def interval(self) -> float:
+        """The seconds between sync steps. Until that is reliable, the longest wait so far, including this one."""
+        if self.is_reliable:
+            return max(self.median, self._longest_training if self.trains_between else 0.0)
+        job = self._job
+        if len(job.joined_at) < 2:
+            return max(self._samples, default=0.0)
+        began = job.newest.ended if job.newest else max(job.joined_at.values())
+        return max([*self._samples, job.first_commit_seconds, self.now - began])
+
+
 class JoinTimeout:
     """Estimates how long a quorum should wait for a live replica that has not joined yet.
 
@@ -51,105 +144,52 @@ class JoinTimeout:
     ranks raise their quorum timeout for those too.
     """
 
-    minimum: float
-    maximum: float
-    between: bool = False
-    lowered: bool = False
-    """`min_replicas` no longer applies: the survivors of a stopping run need a smaller quorum to reach their
-    checkpoint, or the run was relaunched as one replica."""
-    regroups: int = 0
-    """How often the controller has asked for the timeout to begin anew."""
-    _intervals: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
-    _newest: Commits | None = None
-    """The run's newest commit."""
-    _joined_at: dict[int, float] = field(default_factory=dict)
-    """When each replica first created its Manager in this job."""
-    _training_since: dict[int, float] = field(default_factory=dict)
-    _longest: float = 0.0
-    """The longest time that a replica has trained since its last sync step."""
-    _first: float = 0.0
-    """The time until this job's first commit. A restarted Lighthouse must still see why it was restarted."""
-    _now: float = 0.0
+    def __init__(self, minimum: float, maximum: float, between: bool = False) -> None:
+        self.minimum = minimum
+        self.maximum = maximum
+        self.lowered = False
+        """`min_replicas` no longer applies: the survivors of a stopping run need a smaller quorum to reach their
+        checkpoint, or the run was relaunched as one replica."""
+        self.regroups = 0
+        """How often the controller has asked for the timeout to begin anew."""
+        self._pace = _SyncPace(between)
 
     def on_log_read(self) -> None:
-        self._now = time.time()
+        self._pace.now = time.time()
 
     def observe(self, event: Event) -> None:
-        self._now = event.t
-        self.regroups += notes.topic(event) is notes.Topic.REGROUP
-        if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
-            became_one = bool(event.data.get("relaunched")) and len(event.data["replicas"]) == 1
-            self.lowered = event.kind is Kind.QUORUM_LOWERED or became_one
-        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-            self._newest = None
-            self._joined_at = {}
-            self._training_since = {}
-            self._first = 0.0
-        if event.kind is Kind.COMMITS:
-            for replicas, commits in from_record(event):
-                self._on_votes(replicas, commits)
-        if event.replica is None:
-            return
-        if event.kind is Kind.RANKS_STARTED:
-            self._training_since.pop(event.replica, None)
-        elif event.kind is Kind.MEMBER:
-            self._joined_at.setdefault(event.replica, event.t)
-        elif event.kind is Kind.COMMIT:
-            self._on_votes([event.replica], from_event(event))
-        elif event.kind is Kind.PROGRESS and event.replica in self._training_since:
-            self._longest = max(self._longest, occurred_at(event) - self._training_since[event.replica])
-
-    def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
-        """Samples each sync step once, however many replicas report it, so that one stall cannot move the median."""
-        self._training_since.update(dict.fromkeys(replicas, commits.ended))
-        self._longest = 0.0
-        before = self._newest
-        is_known = before and commits.quorum_id == before.quorum_id and commits.last <= before.last
-        if is_known or not commits.committed:
-            return
-        self._newest = commits
-        if not before and len(self._joined_at) > 1:
-            self._first = commits.began - max(self._joined_at.values())
-        if before and commits.first == before.last + 1:
-            self._intervals.append(max(0.0, commits.began - before.ended))
-        self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
-        if self._is_reliable and commits.lost > 1:
-            self.between = True
-
-    @property
-    def _is_reliable(self) -> bool:
-        return len(self._intervals) >= MIN_SAMPLES
-
-    @property
-    def _interval(self) -> float:
-        """The seconds between sync steps. Until that is reliable, the longest wait so far, including this one."""
-        if self._is_reliable:
-            return max(median_low(self._intervals), self._longest if self.between else 0.0)
-        if len(self._joined_at) < 2:
-            return max(self._intervals, default=0.0)
-        began = self._newest.ended if self._newest else max(self._joined_at.values())
-        return max([*self._intervals, self._first, self._now - began])
+        if notes.topic(event) is notes.Topic.REGROUP:
+            self.regroups += 1
+        if event.kind is Kind.QUORUM_LOWERED:
+            self.lowered = True
+        elif event.kind in JOB_BOUNDARIES:
+            self.lowered = bool(event.data.get("relaunched")) and len(event.data["replicas"]) == 1
+        self._pace.observe(event)
 
     @property
     def provisional(self) -> bool:
         """Whether the timeout is at its maximum because the run is slow, and it is not yet known how slow."""
-        slow = RAISE_FACTOR * DEFAULT_TIMEOUT / INTERVAL_FACTOR if self.between else SLOW_START
-        return not self._is_reliable and self._interval > slow
+        slow = RAISE_FACTOR * DEFAULT_TIMEOUT / INTERVAL_FACTOR if self._pace.trains_between else SLOW_START
+        return not self._pace.is_reliable and self._pace.interval > slow
 
     @property
     def _required(self) -> float:
         if self.provisional:
-            return max(self.maximum, INTERVAL_FACTOR * self._interval)
-        floor = min(DEFAULT_TIMEOUT, self.maximum) if self.between else 0.0
-        if not self._is_reliable:
+            return max(self.maximum, INTERVAL_FACTOR * self._pace.interval)
+        floor = min(DEFAULT_TIMEOUT, self.maximum) if self._pace.trains_between else 0.0
+        if not self._pace.is_reliable:
             return floor
-        return max(INTERVAL_FACTOR * self._interval, min(floor, SLOWDOWN_FACTOR * median_low(self._intervals)))
+        return max(INTERVAL_FACTOR * self._pace.interval, min(floor, SLOWDOWN_FACTOR * self._pace.median))
 
     @property
     def seconds(self) -> float:
         """The join timeout for a Lighthouse that starts now."""
         levels = (self.minimum, *(level for level in LEVELS if self.minimum < level < self.maximum), self.maximum)
-        return next((level for level in levels if level >= self._required), self._required)
+        required = self._required
+        for level in levels:
+            if level >= required:
+                return level
+        return required
 
     def is_too_short(self, seconds: float) -> bool:
         """Returns whether a timeout of `seconds` is short enough to justify restarting the Lighthouse."""
@@ -157,4 +197,4 @@ class JoinTimeout:
 
     def is_too_long(self, seconds: float) -> bool:
         """Returns whether a provisional timeout of `seconds` has turned out to be far longer than required."""
-        return self._is_reliable and seconds > LOWER_FACTOR * self.seconds
+        return self._pace.is_reliable and seconds > LOWER_FACTOR * self.seconds

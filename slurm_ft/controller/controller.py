@@ -24,6 +24,7 @@ from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.memory_release import MemoryRelease
+from slurm_ft.controller.checkpoints.save_budget import SaveBudget
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.deliveries import Deliveries
@@ -208,14 +209,20 @@ class Controller:
             takes_requests=lambda: bool(self.checkpoints.program_defaults),
         )
         self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.peers, self.stopper, self.tasks.spawn)
-        self.save_deadline = SaveDeadline(
+        self.save_budget = SaveBudget(
             spec=spec,
             estimate=SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command)),
-            stopper=self.stopper,
-            training=self.training,
+            state=supervisor.get_state,
             clock=self._clock,
             takes_requests=self.stopper.takes_requests,
             can_save_just_in_time=lambda: bool(self.write_behind.training_replicas()),
+        )
+        self.save_deadline = SaveDeadline(
+            spec=spec,
+            budget=self.save_budget,
+            stopper=self.stopper,
+            training=self.training,
+            clock=self._clock,
             on_time_is_short=self.write_behind.hurry,
         )
         wake = self.recorder.wakeup.set
@@ -339,7 +346,7 @@ class Controller:
             partial(self.state_writer.comment.run, state, self.state_writer.summary),
             self.checkpoints.catalog.publish,
             self.checkpoints.catalog.prune,
-            partial(self.save_deadline.exchange, paths, files),
+            partial(self.save_budget.exchange, paths, files),
             self.write_behind.run,
             self._last_write.run,
         ]
@@ -351,7 +358,7 @@ class Controller:
         self.tasks.spawn(self.lease.keep_renewed(self.liveness.is_connected, wakeup.set))
         await self.startup.run(hosts, job_id, host, self.server.endpoint)
         if self.supervisor.state.save:  # of the previous controller
-            await self.save_deadline.read_limit(self.paths, self.files)
+            await self.save_budget.read_limit(self.paths, self.files)
         self._ticked_at = decided_at = time.monotonic()
         self.stopper.install_signal_handlers()
         self._start_services(hosts, host)

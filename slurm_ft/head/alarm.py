@@ -1,6 +1,6 @@
 """Warns the run before the job's time limit, early enough to save a checkpoint and requeue.
 
-The head and the controller exchange two numbers through the run folder (controller/checkpoints/save_deadline.py).
+The head and the controller exchange two numbers through the run folder (controller/checkpoints/save_budget.py).
 
 If the run needs longer to save than the job's --signal allows, the timer advances the warning by the difference. It
 leaves at least half of the time for training. With `--save-within`, the warning is never advanced.

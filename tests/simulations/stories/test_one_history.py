@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
-from slurm_ft.controller.checkpoints import save_deadline
+from slurm_ft.controller.checkpoints import save_budget
 from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
@@ -304,7 +304,7 @@ def test_a_write_for_a_stop_outlasts_a_failover_that_takes_longer_than_save_with
     real_spec = Script.spec
     monkeypatch.setattr(Script, "spec", with_slow_failover)
     published = {"save_deadline": UNIX_TIME + 600}  # the virtual Slurm has no time limit
-    monkeypatch.setattr(save_deadline, "read_number", lambda path: published.get(path.name))
+    monkeypatch.setattr(save_budget, "read_number", lambda path: published.get(path.name))
     strikes = [
         Strike(stop, "begins step 12"),
         Strike("freeze head", "writes a checkpoint", host="node0", seconds=FOR_GOOD),

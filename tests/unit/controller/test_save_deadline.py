@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.controller.checkpoints.save_budget import SaveBudget
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
@@ -61,17 +62,16 @@ class StoppingRun:
         self.estimate = SaveTime(self.policy, index or Index(), syncs_early=True)
         preemption = Preemption(T0 + STOP + grace) if grace else None
         stopper = SimpleNamespace(supervisor=supervisor, hurried=False, preemption=preemption)
-        self.deadline = SaveDeadline(
+        self.budget = SaveBudget(
             spec,
             self.estimate,
-            stopper,
-            self,
+            supervisor.get_state,
             lambda: T0 + self.t,
             takes_requests=lambda: False,
             can_save_just_in_time=lambda: False,
-            on_time_is_short=lambda: None,
             limit=limit and T0 + STOP + limit,
         )
+        self.deadline = SaveDeadline(spec, self.budget, stopper, self, lambda: T0 + self.t, lambda: None)
         self.wait(STOP, training=trained)
         request = save_request(supervisor.state, "stop", self.policy.save_within)
         supervisor.record(Kind.SAVE_REQUESTED, **request | {"id": "s"})
@@ -194,15 +194,15 @@ def test_estimate_allows_for_a_large_state_before_anything_has_been_written(
     tmp_path, file, takes_requests, timed, seconds
 ):
     index = Index([Event(T0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 1, "seconds": timed})])
-    deadline = StoppingRun(30, index=index).deadline
-    deadline.spec = replace(deadline.spec, cluster="slurm")
-    deadline.takes_requests = lambda: takes_requests
+    budget = StoppingRun(30, index=index).budget
+    budget.spec = replace(budget.spec, cluster="slurm")
+    budget.takes_requests = lambda: takes_requests
     paths = RunPaths(tmp_path)
     paths.secret.mkdir()
     getattr(paths, file).write_text("100e9")
 
     async def published():
-        exchange = asyncio.create_task(deadline.exchange(paths, IOThread("test")))
+        exchange = asyncio.create_task(budget.exchange(paths, IOThread("test")))
         await asyncio.to_thread(wait_until, paths.save_seconds.exists)
         exchange.cancel()
         return float(paths.save_seconds.read_text())
@@ -216,12 +216,12 @@ def test_estimate_allows_for_a_large_state_before_anything_has_been_written(
 )
 def test_time_for_an_untimed_checkpoint_is_reserved_only_if_steps_depend_on_it(is_replicated, steps_left, first_write):
     run = StoppingRun(30, limit=1000)
-    run.deadline.state_bytes = 100e9
-    run.deadline.takes_requests = lambda: True
-    run.deadline.can_save_just_in_time = lambda: is_replicated
+    run.budget.state_bytes = 100e9
+    run.budget.takes_requests = lambda: True
+    run.budget.can_save_just_in_time = lambda: is_replicated
     run.progress.of(1).step_facts["total_steps"] = run.progress.of(1).step + steps_left
     run.estimate.sample([(1, run.progress.of(1))], T0 + run.t)
-    assert run.deadline.needed_seconds() == 120 + first_write + 500
+    assert run.budget.needed_seconds() == 120 + first_write + 500
 
 
 @pytest.mark.parametrize(
@@ -230,8 +230,8 @@ def test_time_for_an_untimed_checkpoint_is_reserved_only_if_steps_depend_on_it(i
 def test_slow_checkpoint_leaves_the_keepers_time_for_a_replicated_state(options, seconds):
     is_replicated = options.pop("is_replicated", True)
     run = StoppingRun(code=75, **options)
-    run.deadline.state_bytes = 20e9  # 100 s
-    run.deadline.can_save_just_in_time = lambda: is_replicated
+    run.budget.state_bytes = 20e9  # 100 s
+    run.budget.can_save_just_in_time = lambda: is_replicated
     run.report(Kind.CHECKPOINT_STARTED)
     assert run.wait(600) == seconds
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoints.retention import CheckpointIndex
+from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag

@@ -10,10 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.checkpoints import NodeCheckpoints
-from slurm_ft.controller.checkpoints import retention
+from slurm_ft.controller.checkpoints import deletion
+from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.checkpoints.collector import Collector
+from slurm_ft.controller.checkpoints.deletion import delete
 from slurm_ft.controller.checkpoints.hung_writes import HungWrites
-from slurm_ft.controller.checkpoints.retention import CheckpointIndex, delete, expired
+from slurm_ft.controller.checkpoints.retention import expired
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
@@ -260,7 +262,7 @@ def test_checkpoint_is_found_although_the_run_folder_is_full(tmp_path, monkeypat
     catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: 0, notes.append, lambda: True)
     if has_index:
         save(20)
-    monkeypatch.setattr(retention, "write_atomic", full)
+    monkeypatch.setattr("slurm_ft.controller.checkpoints.catalog.write_atomic", full)
     save(40)
     if has_index:
         assert (last_save(tmp_path).step, notes) == (40, [])
@@ -342,7 +344,7 @@ def test_hard_link_does_not_keep_a_checkpoint_from_being_deleted(tmp_path):
     file = tmp_path / "old" / "model.pt"
     os.utime(file, (checkpoint.t, checkpoint.t))
     os.link(file, tmp_path / "preserved")
-    assert retention._objection(tmp_path / "old", checkpoint, set(), set()) == ""
+    assert deletion._objection(tmp_path / "old", checkpoint, set(), set()) is None
 
 
 def test_hung_background_write_restarts_its_replica_and_the_next_gets_twice_the_time():

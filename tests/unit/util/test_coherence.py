@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.checkpoints.retention import _without_metadata, delete
+from slurm_ft.controller.checkpoints.deletion import delete
+from slurm_ft.controller.checkpoints.retention import _without_metadata
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.health.peers import wait_for_endpoints
 from slurm_ft.observe import liveness

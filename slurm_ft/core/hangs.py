@@ -1,7 +1,7 @@
 """Detects hung replicas from their progress and that of their peers.
 
 A replica can hang during its training (training_watch.py), while its peers need it to save for a stop (stop_hangs.py),
-before its first progress (startup_hangs.py), or after some of its ranks have exited (this file).
+before its first progress (startup_hangs.py), or after some of its ranks have exited (exit_hangs.py).
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
 it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from slurm_ft.core.exit_hangs import ExitHangs
 from slurm_ft.core.hang_timers import HangTimers
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
@@ -26,7 +27,6 @@ from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.stop_hangs import blocking_stop
-from slurm_ft.core.timeouts import GRACE_FACTOR
 from slurm_ft.core.training_watch import TrainingWatch
 
 FINISHING_HINT = f'; if the script has more to do after its training, call report_phase("{AFTER_TRAINING}") first'
@@ -68,8 +68,8 @@ class HangDetector:
         self._timers = HangTimers(hang_after)
         self._training = TrainingWatch(self._timers, self.pauses, min_replicas, outage_timeout)
         self._startup = StartupHangs(self._timers, self.startups, startup_timeout)
+        self._exit = ExitHangs(self._timers)
         self._reporting: set[int] = set()  # the replicas that report training steps or commits
-        self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
 
     # Signs of life
 
@@ -77,7 +77,7 @@ class HangDetector:
         """Forgets the replica's previous attempt."""
         self._timers.forget(replica)
         self._reporting.discard(replica)
-        self._exited.pop(replica, None)
+        self._exit.forget(replica)
         self.startups.forget(replica)
         self.pauses.forget(replica)
 
@@ -128,9 +128,7 @@ class HangDetector:
     def worked(self, replica: int, now: float) -> None:
         """Restarts the timers of a finishing replica."""
         self._timers.excuse(replica, now)
-        if replica in self._exited:
-            known_exits, _ = self._exited[replica]
-            self._exited[replica] = known_exits, now
+        self._exit.worked(replica, now)
 
     def came_back(self, replica: int, now: float) -> None:
         """Ends the stall of a replica whose ranks have all joined a quorum, before it can report a commit."""
@@ -147,16 +145,13 @@ class HangDetector:
     # Finding hangs
 
     def find(self, state: RunState, progress: RunProgress, now: float, wall: float) -> Iterator[tuple[int, float, str]]:
-        """Yields (replica, seconds without progress, message) for each hung replica.
+        """Brings the timers up to date, and yields (replica, seconds without progress, message) for each hung replica.
 
         `now` is monotonic time, and `wall` is the time on the event log's clock.
         """
         if self._hang_after <= 0:
             return
-        for replica in filter(progress.is_outside_training, state.replicas):
-            self._timers.excuse(replica.id, now)
-            self._startup.idled(replica.id, wall)
-            state = state.with_replica(replica.to(State.DONE, wall))  # its peers are judged as if it had exited
+        state = self._excuse_idle(state, progress, now, wall)
         exempt = self._exempt(state)
         for number in exempt & self._timers.step_times.keys():
             self._timers.step_times[number].moved_at = now  # the timeout starts when the phase ends
@@ -164,7 +159,8 @@ class HangDetector:
         hung = self._training.check(state, progress, exempt, now)
         if not hung:
             hung = blocking_stop(state, self._timers, self._save_within, now, wall)
-        for number, seconds in self._find_stuck_at_exit(state, now):
+        self._exit.update(state, now)
+        for number, seconds in self._exit.find(state, now):
             if number not in hung and number not in exempt:
                 message = f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
                 yield number, seconds, message + FINISHING_HINT
@@ -175,6 +171,17 @@ class HangDetector:
             yield number, seconds, message
         yield from self._startup.find(state, progress, now, wall)
 
+    def _excuse_idle(self, state: RunState, progress: RunProgress, now: float, wall: float) -> RunState:
+        """Restarts the timers of the replicas outside of a training. Returns a state in which they have exited.
+
+        Their peers are judged by that state.
+        """
+        for replica in filter(progress.is_outside_training, state.replicas):
+            self._timers.excuse(replica.id, now)
+            self._startup.idled(replica.id, wall)
+            state = state.with_replica(replica.to(State.DONE, wall))
+        return state
+
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""
         stepless_is_timed = state.uses_torchft or self._restarts_unreported
@@ -182,29 +189,3 @@ class HangDetector:
         if not stepless_is_timed:
             phases |= STEPLESS_PHASES
         return {r.id for r in state.replicas if not phases.isdisjoint(r.phases.values())}
-
-    def _find_stuck_at_exit(self, state: RunState, now: float) -> Iterator[tuple[int, float]]:
-        """Yields (replica, seconds) if some ranks exited with code 0 and the others have made no progress since.
-
-        Those may be writing the last checkpoint, so they get the longer timeout.
-        """
-        for replica in state.replicas:
-            if not replica.done_ranks or replica.state not in RANKS_RUN:
-                continue
-            times = self._timers.step_times.get(replica.id)
-            reports_no_progress = times is None and replica.id in self._timers.stepped_at
-            if reports_no_progress or self._timers.optimizer_runs(replica.id, now):
-                continue
-            since = self._last_exit(replica, now)
-            if times is not None:
-                since = max(since, times.moved_at)
-            if now - since > GRACE_FACTOR * self._hang_after:
-                yield replica.id, now - since
-
-    def _last_exit(self, replica: Replica, now: float) -> float:
-        """Returns when the number of the replica's ranks that have exited with code 0 was last seen to change."""
-        known_exits, since = self._exited.get(replica.id, (0, now))
-        if known_exits == len(replica.done_ranks):
-            return since
-        self._exited[replica.id] = len(replica.done_ranks), now
-        return now

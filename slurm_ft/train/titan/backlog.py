@@ -1,7 +1,7 @@
 """The batches that absent `titan` replicas have left behind, and when the others take them over.
 
 All members of a commit derive the same backlog from the same contributions. It is part of the committed data position
-(data.py), so a batch has one owner whichever replica dies, returns or resumes.
+(data/), so a batch has one owner whichever replica dies, returns or resumes.
 
 A takeover begins when a replica is MAX_LAG_STEPS behind, for whatever reason, and sooner toward the last step. The
 other replicas train its batches before their own, so all shards advance together.

@@ -94,7 +94,7 @@ def titan(save_at, config, *arguments):
 
     def saving(trainer, *args):
         if trainer.step == save_at:
-            path = trainer._storage._start_own(saves.stage(saves.capture(trainer)))()
+            path = trainer._storage._writer.start_own(saves.stage(saves.capture(trainer)))()
             (trainer.info.run / "saved.json").write_text(
                 json.dumps({"saves": [{"step": save_at, "path": path, "t": 0}]})
             )

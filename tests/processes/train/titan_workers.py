@@ -170,31 +170,27 @@ def titan(kill_at, config, *arguments):
 
 
 def titan_killed_while_exporting(*arguments):
-    from slurm_ft.train.titan.storage import TitanStorage
+    from slurm_ft.train.titan.storage.writer import CheckpointWriter
 
-    TitanStorage._export = lambda storage: os.kill(os.getpid(), signal.SIGKILL)
+    CheckpointWriter.export = lambda writer, began: os.kill(os.getpid(), signal.SIGKILL)
     titan(None, *arguments)
 
 
 def assert_model_is_exported_without_room_for_the_state(folder):
     from slurm_ft.train.runtime.communication import collectives
     from slurm_ft.train.titan import saves
-    from slurm_ft.train.titan.storage import TitanStorage
+    from slurm_ft.train.titan.storage.final_model import FinalModelSave
 
     def write():
         raise OSError("Disk quota exceeded")
 
     results = []
     saves.capture = lambda trainer: {}
-    storage = TitanStorage.__new__(TitanStorage)
-    storage._trainer = SimpleNamespace(group=collectives.new_group(), step=3)
-    storage._info = SimpleNamespace(rank=0, titan_folder=folder)
-    storage._saver = object()
-    storage._request = str
-    storage._begin = lambda *_, **__: lambda **result: results.append(result["error"])
-    storage._start_own = lambda state: write
-    storage._export = lambda: "final/step-3"
-    storage._write_final()
+    trainer = SimpleNamespace(group=collectives.new_group(), step=3, info=SimpleNamespace(rank=0, titan_folder=folder))
+    writer = SimpleNamespace(start_own=lambda state, began: write, export=lambda began: "final/step-3")
+    requests = SimpleNamespace(is_in_run=True, unanswered=str)
+    requests.begin = lambda *_, **__: lambda **result: results.append(result["error"])
+    FinalModelSave(trainer, writer, requests)._write_final()
     assert "the final model is in final/step-3" in results[0] and "quota" in results[0]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import time
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from slurm_ft.train.replicas import donors, lighthouse
@@ -28,6 +29,21 @@ class Start(NamedTuple):
     mode: StartMode
     peer_sync_step: int = 0
     """Where the peers are, if this replica is late."""
+
+
+@dataclass
+class LateStart:
+    """How far a replica has come in joining a running training.
+
+    Attributes:
+        is_pending: Whether it has started late and has not committed yet.
+        peer_sync_step: Where the peers were when it started.
+        found_no_donor: Whether the last commit was its first, and did not heal it.
+    """
+
+    is_pending: bool = False
+    peer_sync_step: int = 0
+    found_no_donor: bool = False
 
 
 def probe_peers(info: RankInfo, steps: int, gather_seconds: float, peer_step: int | None) -> Start:

@@ -2,13 +2,14 @@
 
 It extends the stock trainer, because the one in torchtitan's torchft experiment ignores parts of the config, such as
 the chunked loss and the overrides. The package config/ prepares its config.
+
+This file has the loop. step_counter.py aligns and rolls back the training step, reports.py logs, and storage/ saves.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -18,15 +19,14 @@ from typing import Any
 import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
 
 # ruff: isort: split
-import torch
 from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
+from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas.manager import TornStateError
-from slurm_ft.train.runtime.progress import report, report_phase, report_retry, send
+from slurm_ft.train.runtime.progress import report, report_phase, report_retry
 from slurm_ft.train.titan.constant_batch import ConstantBatch
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.finish_marker import is_finished
@@ -35,9 +35,11 @@ from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import OwnBatches, PerStep
 from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, TitanReplica
+from slurm_ft.train.titan.reports import Reports
 from slurm_ft.train.titan.save_agreement import EarlySync, SaveProposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
-from slurm_ft.train.titan.start import StartMode, peers_are_ahead, probe_peers
+from slurm_ft.train.titan.start import LateStart, StartMode, peers_are_ahead, probe_peers
+from slurm_ft.train.titan.step_counter import StepCounter
 from slurm_ft.train.titan.storage import TitanStorage
 from slurm_ft.train.titan.sync import Contribution, SyncManager
 from slurm_ft.util.debug_log import debug
@@ -76,25 +78,19 @@ class Trainer(TitanReplica):
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
     def __init__(self, config: Config) -> None:
-        self._syncs_seen = 0  # the votes that the loop has handled
-        self._last_loss: float | None = None
-        self._late = False
-        """Whether this replica joined a running training and has not committed yet."""
         self._data_ended = False
         self._warm = False  # whether a step has committed, so that compilation is over
         super().__init__(config)
-        self._heals_before_sync = 0
-        self._peer_sync_step = 0  # where the peers were when this replica started late
-        self._found_no_donor = False  # whether the last commit was its first, and did not heal it
-        self._logged_quorum = -1
-        self._counted_quorum = -1
+        self._late_start = LateStart()
+        self._step_counter = StepCounter(self)
+        self._reports = Reports(self, self._late_start)
         self._early: EarlySync | None = None  # set during a sync step that a checkpoint request has brought forward
         self._kept_state: KeptState
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
             self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
         self._storage = TitanStorage(self)
-        upstream.wrap_metrics_log(self.metrics_processor, self._log_metrics)
+        upstream.wrap_metrics_log(self.metrics_processor, self._reports.log_metrics)
 
     def _step_function(self) -> Callable[[Any], None]:
         """Returns the function that runs a training step in the configured mode."""
@@ -108,23 +104,6 @@ class Trainer(TitanReplica):
         workload = ConstantBatch if tolerance.constant_batch else OwnBatches
         return PerStep(self, self.manager, local, lambda: self._kept_state.kept.begin(), workload).train
 
-    def _log_metrics(
-        self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any
-    ) -> None:
-        """Wraps torchtitan's `log`: keeps the loss for the next report, and logs only what belongs in the curves."""
-        loss = float(global_avg_loss)
-        if self.parallel_dims.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
-            own = torch.tensor(loss * self.pp_has_last_stage, device=self.device)
-            loss = float(dist_utils.dist_sum(own, self.parallel_dims.get_mesh("pp")))
-        if self.heal_count() > self.heals_seen:
-            logger.info("healed from a peer at step %d", step)
-            return  # this loss belongs to the weights that the heal replaced
-        self._last_loss = loss
-        extra = kwargs["extra_metrics"]
-        extra["lr"] = next(value for name, value in extra.items() if name.startswith("lr/"))
-        if not self._late:  # a late replica's step count is provisional, and would restart the curves
-            log(step, global_avg_loss, *args, **kwargs)
-
     # -- start
 
     def _start_mode(self) -> StartMode:
@@ -135,7 +114,7 @@ class Trainer(TitanReplica):
         steps = self.config.training.steps
         gather_seconds = self.config.fault_tolerance.gather_s
         start = self.group.broadcast(lambda: probe_peers(self.info, steps, gather_seconds, peer_step))
-        self._peer_sync_step = start.peer_sync_step
+        self._late_start.peer_sync_step = start.peer_sync_step
         return start.mode
 
     def _peers_are_ahead(self) -> bool:
@@ -147,31 +126,6 @@ class Trainer(TitanReplica):
         if manager is None:
             return False
         return self.group.broadcast(lambda: peers_are_ahead(manager.current_step()))
-
-    @property
-    def _boundary(self) -> int:
-        """The last multiple of `interval` up to the current training step."""
-        return self.step - self.step % self.interval
-
-    @property
-    def _boundary_before(self) -> int:
-        """The training step that precedes the interval which is being synchronized, or just was."""
-        return (self.step - 1) // self.interval * self.interval
-
-    def _enter_interval(self) -> None:
-        """Sets torchft's position in the interval from the current training step.
-
-        That step is normally a boundary, except for a late replica that found no donor. If the all-reduce should
-        already have started (a long `fragment_sync_delay`), the interval restarts, because its commit would have no
-        result to apply.
-        """
-        if self.sync is None or self.step >= self.config.training.steps:
-            return
-        delay = SyncView(self.sync).delay
-        if self.step % self.interval >= self.interval - delay:
-            self.step = self._boundary
-            self.set_schedules(self.step)
-        SyncView(self.sync).local_step = self.step % self.interval
 
     def _join_at_next_sync(self) -> None:
         """Schedules a sync step after one training step, since the heal would discard a whole interval anyway."""
@@ -240,12 +194,10 @@ class Trainer(TitanReplica):
             return
         logger.info("resumed from the checkpoint of step %d", self.step)
         recovery.report()
-        self._enter_interval()
+        self._step_counter.enter_interval()
         self.resume_token_count()
         self.set_schedules(self.step)
-        self.committed_step = self.step
-        sync_steps = self.manager.current_step() if self.manager else 0
-        self.step_offset = self._boundary - sync_steps * self.interval
+        self._step_counter.note_checkpoint_loaded()
 
     def _resume(self) -> bool:
         """Loads the newest checkpoint when no peer could heal this replica. Returns whether there was one."""
@@ -261,7 +213,7 @@ class Trainer(TitanReplica):
     def _loop(self, start: StartMode, profiler: Any) -> bool:
         """Runs the training loop. Returns whether this replica holds the final model."""
         batches = self.batch_generator(self.dataloader)
-        self._late = start == StartMode.LATE
+        self._late_start.is_pending = start == StartMode.LATE
         while self.should_continue_training():
             self.step += 1
             self.gc_handler.run(self.step)
@@ -284,7 +236,7 @@ class Trainer(TitanReplica):
                     logger.info("another replica has finished the run; this one stops at step %d", self.step)
                     return False
                 if self.manager is not None and self.manager.committed:
-                    self._late = False  # only a commit shows whether there was a donor
+                    self._late_start.is_pending = False  # only a commit shows whether there was a donor
             self._kept_state.commit()
             if self._kept_state.pending:
                 self.step -= 1  # the loop counts it again
@@ -293,19 +245,19 @@ class Trainer(TitanReplica):
 
     def _handle_commit(self, manager: SyncManager) -> bool:
         """Makes the current step the one to roll back to. Returns whether a checkpoint has replaced the state."""
-        self._found_no_donor = self._late and self.group.broadcast(lambda: not self.heal_count())
+        late = self._late_start
+        late.found_no_donor = late.is_pending and self.group.broadcast(lambda: not self.heal_count())
         resumed = False
-        if self._found_no_donor:
+        if late.found_no_donor:
             resumed = self._resume()
         if not resumed and not manager.data_ended:
             # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
             # in a second quorum are assumed to be in their first interval.
-            all_restarted = self._found_no_donor and self._peer_sync_step >= manager.current_step()
-            self._align(all_restarted)
+            all_restarted = late.found_no_donor and late.peer_sync_step >= manager.current_step()
+            self._step_counter.align(all_restarted)
             self.step = min(self.step, self.config.training.steps)
-            self._enter_interval()
-        self._heals_before_sync = self.heal_count()
-        self.committed_step = self.step
+            self._step_counter.enter_interval()
+        self._step_counter.note_commit()
         return resumed
 
     def _handle_failed_commit(self) -> None:
@@ -313,17 +265,7 @@ class Trainer(TitanReplica):
         if is_local_sgd:
             self._schedule_sync_again()
         else:
-            self._roll_back()
-
-    def _roll_back(self) -> None:
-        """Returns to the training step of the last commit, in per-step mode or with DiLoCo."""
-        if self._was_healed:
-            self.committed_step = self._boundary_before  # roll back to the same step as the donor
-        logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
-        self.step = self.committed_step
-        if len(fragments(self.sync)) <= 1:  # otherwise the other fragments keep what they learned from this data
-            self.dataloader.rewind()
-        self._enter_interval()
+            self._step_counter.roll_back()
 
     def _schedule_sync_again(self) -> None:
         """Makes the loop repeat the sync step without training further, because LocalSGD keeps its local weights."""
@@ -340,14 +282,14 @@ class Trainer(TitanReplica):
         """
         manager = self.manager
         assert manager is not None
-        if manager.committed and not self._found_no_donor:
+        if manager.committed and not self._late_start.found_no_donor:
             return False
         steps = self.config.training.steps
         return self.group.broadcast(lambda: is_finished(self.info, steps))
 
     def train_step(self, data_iterator: Any) -> None:
         """Runs and reports one training step, including its sync step if one is due."""
-        self._last_loss = None
+        self._reports.last_loss = None
         # Attributes the next commit to this training step.
         report(self.step, total_steps=self.config.training.steps)
         self._early = None
@@ -363,29 +305,19 @@ class Trainer(TitanReplica):
         healed = heals > self.heals_seen
         self.heals_seen = heals
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
-        has_own_loss = not healed and not self._late
-        report(self.step, self._last_loss if has_own_loss else None, phase="train")
-
-    @property
-    def _has_voted(self) -> bool:
-        """Whether the current training step has had its sync step."""
-        return self.manager is not None and self.manager.syncs > self._syncs_seen
-
-    @property
-    def _was_healed(self) -> bool:
-        """Whether a peer has healed this replica since its last commit."""
-        return self.heal_count() > self._heals_before_sync
+        has_own_loss = not healed and not self._late_start.is_pending
+        report(self.step, self._reports.last_loss if has_own_loss else None, phase="train")
 
     def _sync_if_last(self) -> None:
         """Synchronizes early if the training steps or the data end inside an interval."""
-        if self.manager is None or self._has_voted:
+        if self.manager is None or self._step_counter.has_voted:
             return
         if self.step >= self.config.training.steps or not self.has_data():
-            self._sync_now()
+            self._step_counter.sync_now()
 
     def _sync_if_asked(self, step_seconds: float) -> None:
         """Synchronizes early if a stop, the time limit or `slurm-ft save` is waiting for a checkpoint."""
-        may_sync_early = self.sync is not None and not self._has_voted and not self._late
+        may_sync_early = self.sync is not None and not self._step_counter.has_voted and not self._late_start.is_pending
         if not may_sync_early:
             return
         end = early_step(self.step, self.committed_step, self.interval, SyncView(self.sync).delay, step_seconds)
@@ -393,19 +325,11 @@ class Trainer(TitanReplica):
         if step:
             logger.info("a checkpoint was requested; synchronizing early at step %d", self.step)
             self._early = EarlySync(step, max(len(fragments(self.sync)) - 1, 0))
-            self._sync_now()
-
-    def _sync_now(self) -> None:
-        """Runs the sync step at once, by calling torchft's optimizer hook until it has voted."""
-        sync = SyncView(self.sync)
-        if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
-            sync.skip_to_sync()
-        while not self._has_voted:
-            sync.step_hook(self.optimizers, (), {})
+            self._step_counter.sync_now()
 
     def _contribution(self) -> Contribution:
         """Returns what this replica adds to the current sync step. All its ranks must call this together."""
-        joining = self._late or self._was_healed
+        joining = self._late_start.is_pending or self._step_counter.was_healed
         of_ranks = self.group.gather((self._storage.requested, self._storage.failed_writes))
         requests, failed_writes = zip(*of_ranks, strict=True)
         proposal = SaveProposal(requests[0], joining, self._early, max(failed_writes))
@@ -419,9 +343,9 @@ class Trainer(TitanReplica):
             self.dataloader.commit({0: self.dataloader.position()})
             self._after_commit(self.dataloader.plan({0: self.outlook()}))
             return False
-        if not self._has_voted:
+        if not self._step_counter.has_voted:
             return False
-        self._syncs_seen = manager.syncs
+        self._step_counter.note_vote()
         # A donor may send its scheduler before or after stepping it, so both paths derive the schedule from the step.
         if not manager.committed:
             self._handle_failed_commit()
@@ -432,54 +356,12 @@ class Trainer(TitanReplica):
         early = manager.agreement.early
         if early and early.remaining:  # the checkpoint needs the other fragments synchronized too
             self._early = EarlySync(early.step, early.remaining - 1)
-            self._sync_now()
+            self._step_counter.sync_now()
             return self._finish_step()
-        self._log_checksum()
+        self._reports.log_checksum()
         if not resumed:
             self._after_commit(manager.data_ended)
         return True
-
-    def _align(self, all_restarted: bool) -> None:
-        """Aligns the step counter with the other replicas of this commit.
-
-        A replica that joins the first sync step late has trained fewer steps and is not healed, so it would finish
-        after its peers. With `all_restarted`, no replica has trained a full interval, and the counter stays.
-        """
-        assert self.manager is not None
-        sync_steps = self.manager.current_step()
-        trained = sync_steps * self.interval
-        alone = self.manager.num_participants() == 1
-        healed = self._was_healed
-        if healed and sync_steps > 1:
-            # In a retry, the donor's state may date from the start of its all-reduce, before the boundary.
-            self.step = self._boundary_before + self.interval
-        early = self.manager.agreement.early
-        if early:
-            self.step = early.step
-        step_is_right = self.sync is None or alone or all_restarted or healed or early
-        if step_is_right:
-            self.step_offset = self._boundary - trained
-        else:
-            self.step = self.step_offset + trained
-
-    def _log_checksum(self) -> None:
-        """Logs the sum of the weights at the first commit of each quorum, so that replicas can be compared."""
-        if ManagerView(self.manager).quorum_id == self._logged_quorum:
-            return
-        self._logged_quorum = ManagerView(self.manager).quorum_id
-        states = self.state.weights()
-        total = sum(float(tensor.double().sum()) for state in states for tensor in state.values())
-        rate = self.lr_schedulers.schedulers[0].get_last_lr()[0]
-        text = "quorum %d: step %d committed, learning rate %.6g, sum of weights %.9f"
-        logger.info(text, self._logged_quorum, self.step, rate, total)
-
-    @property
-    def _last_interval(self) -> range:
-        """The training steps of the last commit.
-
-        Checkpoints and validation that fall on one of them run after the commit, when the replicas are equal.
-        """
-        return range(self._boundary_before + 1, self.step + 1)
 
     def _after_commit(self, data_ended: bool) -> None:
         """Reports the progress, and saves and validates if that is due. The first call also sets the timeouts."""
@@ -493,10 +375,9 @@ class Trainer(TitanReplica):
         if not self.should_continue_training():
             return
         job_may_end = self.manager is not None and self.manager.agreement.request  # after the requested checkpoint
-        is_new_quorum = self._counted_quorum != self._logged_quorum
-        if job_may_end or is_new_quorum:
-            self._report_batches()
-        self._storage.save_if_due(self._last_interval)
+        if job_may_end or self._reports.has_new_quorum:
+            self._reports.report_batches(self._data_ended)
+        self._storage.save_if_due(self._step_counter.last_interval)
         self._validate_if_due()
         if self.dataloader.backlog:
             self.dataloader.open()
@@ -511,23 +392,10 @@ class Trainer(TitanReplica):
             logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
         dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
 
-    def _report_batches(self) -> None:
-        """Corrects the count of observe/work.py, which assumes that each member of a quorum trains whole intervals."""
-        self._counted_quorum = self._logged_quorum
-        loader = self.dataloader
-        trained, skipped, taken_over = (math.ceil(total / self.batches_per_step) for total in loader.totals())
-        send(
-            "batches",
-            trained=trained,
-            skipped=skipped,
-            taken_over=taken_over,
-            tokens=loader.tokens.total(),
-            planned_tokens=loader.tokens.total() if self._data_ended else loader.planned_tokens(self.step),
-            step_tokens=self.step_tokens,
-        )
-
     def _validate_if_due(self) -> None:
-        if upstream.validates(self.config) and any(map(self.validator.should_validate, self._last_interval)):
+        if not upstream.validates(self.config):
+            return
+        if any(map(self.validator.should_validate, self._step_counter.last_interval)):
             report_phase("eval")
             self.validator.validate(self.model_parts, self.step)
             for module in self.fsdp_modules():
@@ -540,7 +408,7 @@ class Trainer(TitanReplica):
         """Returns to the weights that all replicas share, validates them if that is due, and finishes the saves."""
         if self.step < self.config.training.steps:
             logger.warning("the dataset ended at step %d of %d", self.step, self.config.training.steps)
-        self._report_batches()
+        self._reports.report_batches(self._data_ended)
         self._kept_state.kept.begin()
         for fragment in fragments(self.sync):
             fragment.restore_parameters()  # with several fragments, only the shared weights are equal on all replicas

@@ -649,21 +649,21 @@ def end_without_a_disk(folder: str) -> None:
 
 def steps_are_counted() -> None:
     """Checks the step count after all replicas have restarted, and for a late replica in the first interval."""
-    from slurm_ft.train.titan.trainer import Trainer
+    from slurm_ft.train.titan.step_counter import StepCounter
 
     def trainer(step: int, synchronised: int, first: int) -> Any:
         manager = SimpleNamespace(current_step=lambda: synchronised, num_participants=lambda: 2, agreement=Agreement())
-        known = {"sync": object(), "interval": 6, "step_offset": first, "_was_healed": False}
-        return SimpleNamespace(manager=manager, step=step, _boundary=step - step % 6, **known)
+        known = {"sync": object(), "interval": 6, "step_offset": first, "heal_count": lambda: 0}
+        return SimpleNamespace(manager=manager, step=step, **known)
 
     again = trainer(step=1, synchronised=1, first=0)
-    Trainer._align(again, all_restarted=True)
+    StepCounter(again).align(all_restarted=True)
     assert again.step == 1  # and not 6: nobody has trained an interval
     after = trainer(step=6, synchronised=2, first=again.step_offset)
-    Trainer._align(after, all_restarted=False)
+    StepCounter(after).align(all_restarted=False)
     assert after.step == 6
     late = trainer(step=1, synchronised=1, first=0)
-    Trainer._align(late, all_restarted=False)
+    StepCounter(late).align(all_restarted=False)
     assert late.step == 6
 
 
@@ -679,6 +679,8 @@ class Vote(NamedTuple):
 def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "diloco") -> Any:
     """Returns a trainer without a model. `trained` lists its steps, and `history` its step and scheduler step after
     each vote."""
+    from slurm_ft.train.titan.start import LateStart
+    from slurm_ft.train.titan.step_counter import StepCounter
     from slurm_ft.train.titan.trainer import Trainer
 
     class Scripted(Trainer):
@@ -707,9 +709,10 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self.dataloader = SimpleNamespace(rewind=lambda: None)
             self.manager.data_ended = False
             self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
-            self.step = self.committed_step = self.step_offset = self._heals_before_sync = self._syncs_seen = 0
-            self._peer_sync_step = 9
-            self._found_no_donor = False
+            self.step = self.committed_step = self.step_offset = 0
+            self._late_start = LateStart(peer_sync_step=9)
+            self._step_counter = StepCounter(self)
+            self._reports = SimpleNamespace(log_checksum=lambda: None)
 
         def run(self, start: str) -> None:
             if start == "late":
@@ -763,7 +766,6 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
         def _peers_finished(self) -> bool:
             return False
 
-        def _log_checksum(self) -> None: ...
         def _after_commit(self, data_ended: bool) -> None: ...
 
     return Scripted()

@@ -6,6 +6,7 @@
     <package>.py        monkey patches
     *_internals.py      accessors for private attributes
     *_bases.py          base classes that map private methods to public ones
+    launchers/          patches of torchrun, accelerate and deepspeed
     titan/              one interface to the supported versions of torchtitan
 
 This package knows nothing of slurm-ft's features: those subscribe to events, or pass callbacks. The bootstrap loads it

@@ -27,8 +27,10 @@ from slurm_ft.node.rank_command import (
     with_launcher_hook,
     without_launcher_hook,
 )
-from slurm_ft.train.patches import launchers
-from slurm_ft.train.patches.launchers import Launch
+from slurm_ft.train.patches.launchers.accelerate import patch_accelerate
+from slurm_ft.train.patches.launchers.deepspeed import patch_deepspeed
+from slurm_ft.train.patches.launchers.launch import Launch
+from slurm_ft.train.patches.launchers.torchrun import patch_torchrun
 from slurm_ft.train.runtime.attachment import PORT_OFFSET
 from slurm_ft.util.processes import MAX_DESCRIPTORS, die_with_parent
 
@@ -46,9 +48,9 @@ def patch(module: ModuleType) -> None:
         # `python -m deepspeed.launcher.runner` is about to run an unpatched copy of that module.
         sys.exit(importlib.import_module("deepspeed.launcher.runner").main())
     patches = {
-        "torch": launchers.patch_torchrun,
-        "accelerate": launchers.patch_accelerate,
-        "deepspeed": launchers.patch_deepspeed,
+        "torch": patch_torchrun,
+        "accelerate": patch_accelerate,
+        "deepspeed": patch_deepspeed,
     }
     patches[module.__name__.partition(".")[0]](module, run)
 

@@ -8,7 +8,7 @@ SHARDED = str(Path(__file__).parent / "programs" / "sharded.py")
 QUICK_LAUNCHER = """
 import sys
 from slurm_ft.train.runtime import launcher
-from slurm_ft.train.patches.launchers import Launch, LaunchedProcess
+from slurm_ft.train.patches.launchers.launch import Launch, LaunchedProcess
 argv = [sys.executable, *sys.argv[2:]]
 launcher.run(Launch("quick", int(sys.argv[1]), (1, 2), lambda env: LaunchedProcess(argv, env)))
 """

@@ -39,10 +39,11 @@ from slurm_ft.submit.batch_step import (
     job_warnings,
     wait_for_first_task,
 )
+from slurm_ft.submit.existing_run import mark_skipped
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.layout import with_recorded_layout
-from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
+from slurm_ft.submit.numbered_runs import folder_in_job
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.epilogue import handles_time_limit

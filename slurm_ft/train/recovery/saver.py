@@ -24,6 +24,7 @@ from slurm_ft.core import save_interval
 from slurm_ft.train.recovery.finite_check import has_diverged
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
 from slurm_ft.train.recovery.save_agreement import SaveAgreement
+from slurm_ft.train.recovery.save_requests import Requests, StepInterval
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.rendezvous import replica_store
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
@@ -37,6 +38,32 @@ NOT_FINITE = "the training state is not finite (NaN or infinity)"
 Callback = Callable[[int], "str | os.PathLike[str] | None"]
 
 
+class _OwnCheckpoints:
+    """The checkpoints that the program writes without a request.
+
+    Their IDs come from the step and a count, and so are equal in all ranks.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}
+        self.last_of_optimizer: PendingCheckpoint | None = None
+
+    def open(self, step: int, final: bool, removable: bool) -> PendingCheckpoint:
+        count = self._counts.get(step, 0) + 1
+        self._counts[step] = count
+        removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
+        return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
+
+    def written_by_optimizer(self, step: int, path: str) -> PendingCheckpoint | None:
+        """Returns the last checkpoint of `optimizer.save`, if it has this step or this path."""
+        last = self.last_of_optimizer
+        if last is None:
+            return None
+        if absolute(path) in last.writes or last.step == step:
+            return last
+        return None
+
+
 class Saver:
     """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica.
 
@@ -48,22 +75,23 @@ class Saver:
         self._agreement = SaveAgreement(rank, ranks, store or replica_store)
         self._registered = False
         self._is_postponing = False
-
-        # Requests
-        self._requested = ""  # the ID of the newest request that the run waits for
-        self._periodic = ""  # the ID of the newest periodic request
-        self._done: set[str] = set()  # the requests for which a checkpoint has been started
+        self._requests = Requests()
+        self._interval = StepInterval()
+        self._own = _OwnCheckpoints()
         self._current: PendingCheckpoint | None = None  # the request that the script is answering
-        self._last_step: int | None = None  # at which the interval in steps was checked
 
-        # The program's own checkpoints. Their IDs come from the step and this count, and so are equal in all ranks.
-        self._own_counts: dict[int, int] = {}
-        self._last_own: PendingCheckpoint | None = None
-
-        self.every_steps: int | None = None
         self.callback: Callback | None = None
         self.used_by_script = False
         self.written_step: int | None = None  # of the last checkpoint that the script has written
+
+    @property
+    def every_steps(self) -> int | None:
+        """The interval between periodic checkpoints, if it is a number of training steps."""
+        return self._interval.steps
+
+    @every_steps.setter
+    def every_steps(self, steps: int | None) -> None:
+        self._interval.steps = steps
 
     def register(self, every: str = "", keep: int = 0) -> None:
         """Tells the agent that this rank accepts checkpoint requests.
@@ -101,13 +129,17 @@ class Saver:
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
         """Stores the agent's request. A periodic one is dropped while a checkpoint is being written."""
+        request = str(command.get("id", ""))
         if not command.get("periodic"):
-            self._requested = str(command.get("id", ""))
+            self._requests.receive_awaited(request)
         elif self._current is None:
-            self._periodic = str(command.get("id", ""))
+            self._requests.receive_periodic(request)
 
     def due(self, step: int | None = None) -> bool:
-        """Returns whether this rank is to save now. Call it once per step, with the step if all ranks know it."""
+        """Counts a training step, and opens a checkpoint if one is due. Returns whether this rank is to save now.
+
+        Call it once per step, with the step if all ranks know it.
+        """
         self._agreement.polls += 1
         sigterm.outlive_preemption()
         self.answer_if_written()
@@ -117,28 +149,43 @@ class Saver:
             return False
         has_other_ranks = self._agreement.connect()
         self._agreement.share_divergence()
-        if step is None:  # rank 0 may be the only one that reports steps, so it decides ahead
+        if step is None:
             step = int(progress.latest.get("step", self._agreement.polls))
-            ahead = STEPS_AHEAD if has_other_ranks else 0
-            by_interval = self._request_by_interval(step + ahead)
-            if by_interval is not None:
-                self._periodic = by_interval
-            request = self._agreement.agreed_request(self._answerable_request())
+            request = self._agree_without_common_step(step, has_other_ranks)
         else:
-            by_interval = self._request_by_interval(int(step))
-            request = self._agreement.agreed_request(self._answerable_request())
-            if not request:
-                request = by_interval
+            request = self._agree_at_common_step(int(step))
         if not request:
             return False
         return self._start_answer(step, request, has_other_ranks)
+
+    def _agree_at_common_step(self, step: int) -> str | None:
+        """Returns the request to answer in a step that all ranks know. Each rank then applies the interval itself."""
+        is_interval_over = self._interval.advance(step)
+        request = self._agreement.agreed_request(self._answerable_request())
+        if not request and is_interval_over:
+            return self._interval_request(step)
+        return request
+
+    def _agree_without_common_step(self, step: int, has_other_ranks: bool) -> str | None:
+        """Returns the request to answer if rank 0 may be the only one that reports steps.
+
+        Rank 0 applies the interval ahead of time, and the ranks agree on that like on a periodic request.
+        """
+        decided_step = step + STEPS_AHEAD if has_other_ranks else step
+        if self._interval.advance(decided_step):
+            self._requests.receive_periodic(self._interval_request(decided_step))
+        return self._agreement.agreed_request(self._answerable_request())
+
+    def _interval_request(self, step: int) -> str:
+        """Returns the ID of the request that the step interval makes."""
+        return f"step-{step}.{self._agreement.polls}"
 
     def _start_answer(self, step: int, request: str, has_other_ranks: bool) -> bool:
         """Opens the checkpoint for a request. Returns False if that has failed, because the state is not finite."""
         pending = self._open(step, request)
         # A script may register its callback in rank 0 alone. But without torch.distributed nothing keeps the ranks in
         # step, and at a periodic checkpoint one that has not registered may just be starting late.
-        pending.all_ranks = not has_other_ranks and request != self._requested
+        pending.all_ranks = not has_other_ranks and not self._requests.is_awaited(request)
         if self._agreement.replica_has_diverged():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False
@@ -150,14 +197,6 @@ class Saver:
         """Ends the request being answered if the script has called `optimizer.save` without `saved`."""
         if self._current is not None and self._current.writes:
             self.answer(self._current.step, "", True, "")
-
-    def _request_by_interval(self, step: int) -> str | None:
-        """Returns a new request ID if a multiple of the step interval has been reached since the last call."""
-        before = max(0, step - 1) if self._last_step is None else self._last_step
-        self._last_step = step
-        if not self.every_steps or step // self.every_steps <= before // self.every_steps:
-            return None
-        return f"step-{step}.{self._agreement.polls}"
 
     def _answerable_request(self) -> str | None:
         """Returns the ID of the unanswered request, unless an answer could lose work. That waits for a later quorum.
@@ -186,12 +225,12 @@ class Saver:
     @property
     def requested(self) -> str:
         """The ID of the unanswered request that the run is waiting for, or ""."""
-        return "" if self._requested in self._done else self._requested
+        return self._requests.unanswered_awaited or ""
 
     @property
     def periodic(self) -> str:
         """The ID of the unanswered periodic request, or ""."""
-        return "" if self._periodic in self._done else self._periodic
+        return self._requests.unanswered_periodic or ""
 
     def begin(
         self, step: int, request: str = "", final: bool = False, titan_folder: str = "", began: float | None = None
@@ -211,15 +250,12 @@ class Saver:
 
     def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:
         """Returns a new checkpoint that answers `request`, or one of the program's own."""
-        self._periodic = ""  # any checkpoint satisfies it
+        self._requests.drop_periodic()  # any checkpoint satisfies it
         step = int(step)
-        if request:
-            self._done.add(request)
-            return PendingCheckpoint(request, step, own=False, final=final, removable=removable)
-        count = self._own_counts.get(step, 0) + 1
-        self._own_counts[step] = count
-        removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
-        return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
+        if not request:
+            return self._own.open(step, final, removable)
+        self._requests.mark_answered(request)
+        return PendingCheckpoint(request, step, own=False, final=final, removable=removable)
 
     def track(self, step: int, folder: str, write: Future[bool], final: bool, id: str = "") -> None:
         """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
@@ -234,7 +270,7 @@ class Saver:
             pending.announce(folder)
         if pending.own:
             protection.update(resumes=True, own_checkpoints=not final)
-            self._last_own = pending
+            self._own.last_of_optimizer = pending
             if final or not write.done():
                 pending.finish(folder)
 
@@ -272,14 +308,12 @@ class Saver:
     def _open_own(self, step: int, path: str, wrote: bool, final: bool) -> PendingCheckpoint | None:
         """Opens a checkpoint that the script reports by itself. Returns None if `optimizer.save` has reported it."""
         pending = self._open(step, final=final)
-        last = self._last_own
-        if last is not None:
-            has_same_path = absolute(path) in last.writes
-            if has_same_path or last.step == step:
-                names_other_path = bool(path) and not has_same_path
-                if not final and not names_other_path:
-                    return None
-                pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
+        reported = self._own.written_by_optimizer(step, path)
+        if reported is not None:
+            names_other_path = bool(path) and absolute(path) not in reported.writes
+            if not final and not names_other_path:
+                return None
+            pending.writes = reported.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
         if final and wrote and not pending.writes:
             pending.announce()  # the run fails if another rank dies before it has reported its part
         return pending

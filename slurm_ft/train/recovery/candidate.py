@@ -13,6 +13,8 @@ NEIGHBOR = "neighbour"
 """The source that is reported for a snapshot from another node. Stored events use this spelling."""
 SETTLED = "settled"
 PENDING = "pending"
+DESCRIPTIONS = {JIT: "the just-in-time checkpoint", SNAPSHOT: "the snapshot", LIVE: "live memory"}
+DESCRIPTIONS[NEIGHBOR] = DESCRIPTIONS[SNAPSHOT]
 
 
 class Candidate(NamedTuple):
@@ -31,3 +33,10 @@ class Candidate(NamedTuple):
     def name(self) -> str:
         """The name of a just-in-time checkpoint or snapshot, which is the same wherever its pieces are."""
         return self.path.rpartition("/")[2]
+
+
+def describe(candidate: Candidate) -> str:
+    """Returns what messages call a state."""
+    if candidate.source == DISK:
+        return candidate.path or f"the checkpoint of step {candidate.step}"
+    return f"{DESCRIPTIONS[candidate.source]} of step {candidate.step}"

@@ -3,7 +3,7 @@
     offer      each store lists its states: live memory, snapshots, just-in-time checkpoints, ordinary checkpoints
     choose     takes the newest. A framework needs the choice before it builds its model
     restore    has the store load and verify it, or falls back
-    verify     compares the data and the settings
+    verify     compares the data and the settings (verification.py)
     report     says "healed" if the state is whole, and otherwise what it lacks
 
 The ranks skip a state only if it proves to be damaged. If training merely fails after a resume, a node may be at fault,
@@ -19,14 +19,13 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from slurm_ft import env
 from slurm_ft.train.notices import warn
-from slurm_ft.train.recovery import conditions
-from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, SETTLED, SNAPSHOT, Candidate, describe
 from slurm_ft.train.recovery.conditions import Conditions
+from slurm_ft.train.recovery.verification import Verification
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
-from slurm_ft.train.world import phase, results
-from slurm_ft.train.world.identity import LENGTHS, changes
+from slurm_ft.train.world import phase
 from slurm_ft.util.debug_log import debug
 
 if TYPE_CHECKING:
@@ -34,11 +33,6 @@ if TYPE_CHECKING:
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
-DESCRIPTIONS = {JIT: "the just-in-time checkpoint", SNAPSHOT: "the snapshot", LIVE: "live memory"}
-DESCRIPTIONS[NEIGHBOR] = DESCRIPTIONS[SNAPSHOT]
-DATA = ("the number of training examples", "the training data")
-"""How the conditions of state/datasets.py begin."""
-OTHER_DRAWS = "its start-up has drawn other random numbers, and its data cannot be compared"
 
 
 class Store(NamedTuple):
@@ -82,12 +76,6 @@ def _verdict(candidate: Candidate, chosen: Candidate | None, not_before: int) ->
     return f"not chosen, because {why}"
 
 
-def describe(candidate: Candidate) -> str:
-    if candidate.source == DISK:
-        return candidate.path or f"the checkpoint of step {candidate.step}"
-    return f"{DESCRIPTIONS[candidate.source]} of step {candidate.step}"
-
-
 class Recovery:
     """The resume of one training in one attempt. All ranks make the same calls, and so come to the same result.
 
@@ -98,9 +86,8 @@ class Recovery:
         self._training = training
         self._offers: dict[Candidate, Store] = {}
         self._has_fallen_back = training is not None and bool(training.entry.rejected)
-        self._changes: list[str] = []
-        self._redrawn: list[str] = []  # the changes that other random numbers may have caused
         self._is_forced = training is not None and training.submission.force_resume
+        self._verification = None if training is None else Verification(training, self._is_forced)
         self.is_restart = training is not None and training.is_restarted
         """Whether the training has begun before, and the user has not resubmitted the run since."""
         self.is_requested = True
@@ -230,10 +217,8 @@ class Recovery:
 
     def compare(self, current: Conditions) -> None:
         """Notes how this attempt's data and settings differ from the recorded values. `current` is rank 0's view."""
-        self._changes = changes(self.conditions, current)
-        data = {name: value for name, value in current.items() if name.startswith(DATA)}
-        if self._training is not None and self._training.has_other_draws:
-            self._redrawn = changes(self.conditions, data) if data else [OTHER_DRAWS]
+        if self._verification is not None:
+            self._verification.compare(self.conditions, current)
         self.conditions = dict(current)
 
     def verify(self) -> None:
@@ -241,77 +226,27 @@ class Recovery:
 
         Otherwise records the start of the training in the journal. Call it before the first update.
         """
-        training = self._training
-        resumed = self.resumed
-        if training is None:
+        if self._training is None or self._verification is None:
             return
-        self._refuse_outdated_result(resumed)
-        if resumed is not None:
-            self._refuse_other_split(resumed, training)
-            conditions.require_no(self._changes, describe(resumed), training.has_same_files)
-            is_of_earlier_release = not training.entry.submission and training.entry.released_key
-            if is_of_earlier_release and resumed.source != DISK:
-                warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
-        if not (self.is_requested or training.is_extended):
+        self._refuse_outdated_result(self.resumed)
+        if self.resumed is not None:
+            self._verification.check_conditions(self.resumed)
+        if not (self.is_requested or self._training.is_extended):
             self.warn_of_old_result()
-        self._record_start(training)
-
-    def _refuse_other_split(self, resumed: Candidate, training: JournaledTraining) -> None:
-        """Stops the replica if other random numbers may have split the data differently than for `resumed`."""
-        redrawn = self._redrawn
-        if not redrawn:
-            redrawn = _redrawn_since(resumed, training)
-        if redrawn and not self._is_forced:  # not even a resubmission means another split
-            refusal.refuse(
-                f"{describe(resumed)} may be of another random split of the data: {redrawn[0]}",
-                "seed the split of each training; with --force-resume, a resubmission goes on regardless",
-            )
-
-    def _record_start(self, training: JournaledTraining) -> None:
-        """Reports the start of the training to the agent, and records it in the journal."""
-        has_resumed = self.resumed is not None
-        starts_over = training.entry.has_started and not has_resumed
-        is_repeated = training.may_be_repeated or training.entry.is_over or starts_over
-        if training.is_writer:
-            progress.report_training(is_repeated and not training.is_extended)
-        self._changes = []
-        self._redrawn = []
-        training.start(self.conditions, has_resumed=has_resumed)
+        self._verification.record_start(self.conditions, has_resumed=self.resumed is not None)
 
     def _refuse_outdated_result(self, resumed: Candidate | None) -> None:
-        """Stops the replica if a resubmitted script would get a finished training's result despite a change.
-
-        Without slurm-ft's resume, the script would train again. With the resume, it would save the old weights as its
-        new result.
-        """
-        training = self._training
-        if resumed is None or training is None:
-            return
-        if self._is_forced or self.is_requested:
-            return
-        if not training.is_writer or not training.is_old_result:
-            return
-        if training.is_extended:
-            _refuse_unless_only_longer(training)
-            return
-        found = [*_changes_since_success(training), *self._changes]
-        if found:
-            refusal.refuse(
-                f"it has finished in an earlier job, and would return that result although {found[0]}",
-                "use a new --run-dir to train it again, or add --force-resume to keep the result",
-            )
+        """Stops the replica if a resume that the script has not asked for would return an outdated result."""
+        is_unrequested_resume = resumed is not None and not self.is_requested
+        if is_unrequested_resume and self._verification is not None:
+            self._verification.refuse_outdated_result()
 
     def warn_of_old_result(self) -> None:
-        """Warns that nothing is trained, if this training has finished in an earlier job.
-
-        A run that has failed after its training is not refused, because the edit may be to what has failed.
-        """
-        resumed = self.resumed
-        if resumed is None or self._training is None or self.is_restart:
+        """Warns that nothing is trained, if a resubmitted run has resumed a finished training."""
+        if self.resumed is None or self.is_restart:
             return
-        if resumed.step == self._training.entry.finished:
-            finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
-            warn("nothing_to_train", f"{finished}, and no edit affects it; to train it again, use a new --run-dir")
+        if self._verification is not None:
+            self._verification.warn_of_old_result(self.resumed)
 
     # Reporting
 
@@ -336,53 +271,3 @@ class Recovery:
         step = None if doubt else resumed.step
         is_whole = not lacking and not doubt
         progress.report_phase("healed" if is_whole else "resumed", source=resumed.source, step=step)
-
-
-def _refuse_unless_only_longer(training: JournaledTraining) -> None:
-    """Stops the replica if an extended training differs in a setting other than its length.
-
-    More steps at another learning rate are a new experiment, which must not take over the old experiment's checkpoints.
-    """
-    settings = {name: value for name, value in training.identity.settings.items() if name not in LENGTHS}
-    found = changes(training.entry.identity.settings, settings)
-    if found:
-        refusal.refuse(
-            f"it has finished in an earlier job, and would continue that model for more steps although {found[0]}",
-            "use a new --run-dir and output directory to train it again, or add --force-resume to continue",
-        )
-
-
-def _redrawn_since(resumed: Candidate, training: JournaledTraining) -> list[str]:
-    """Returns how the data may have changed, if this training wrote `resumed` with other random numbers.
-
-    Other random numbers make a finished training look new. But its script may still resume from its checkpoint.
-    """
-    new = training.identity
-    for other in training.others:
-        old = other.entry.identity
-        has_written_it = any(each.path == resumed.path for each in other.entry.checkpoints)
-        is_same_training = old.name == new.name and old.settings == new.settings
-        if has_written_it and is_same_training and other.has_other_draws:
-            return changes(old.data, new.data) if new.data else [OTHER_DRAWS]
-    return []
-
-
-def _changes_since_success(training: JournaledTraining) -> list[str]:
-    """Returns what has changed, or may have, since the job in which the run succeeded."""
-    success = training.submission.success
-    assert success is not None
-    if success.files is None:
-        return ["its files were not pinned, and may have changed"]
-    last_start = training.entry.submission_id
-    has_ids = success.id and last_start
-    if has_ids and last_start not in (success.id, *success.since):
-        return ["the last job has skipped it, so its files may have changed"]
-    old = training.entry.identity
-    new = training.identity
-    found = [f"{path} has changed" for path in results.changed_files(success.files)]
-    found += changes(old.settings | old.data, new.settings | new.data)
-    has_other_inputs = bool(old.inputs) and old.inputs != new.inputs  # an earlier release has recorded none
-    has_other_command = success.command not in ("", training.submission.command)
-    if has_other_inputs or has_other_command:
-        found.append("its command or its environment has changed")
-    return found

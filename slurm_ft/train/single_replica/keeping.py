@@ -17,9 +17,9 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery import last_save
-from slurm_ft.train.recovery.candidate import LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.candidate import LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate, describe
 from slurm_ft.train.recovery.keeping import Restored
-from slurm_ft.train.recovery.resume import Recovery, Store, describe, newest
+from slurm_ft.train.recovery.resume import Recovery, Store, newest
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import ending, updates

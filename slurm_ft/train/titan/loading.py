@@ -12,7 +12,7 @@ from typing import NamedTuple
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import resume, stamp
-from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.recovery.candidate import DISK, Candidate, describe
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.recovery.stamp import Stamp
@@ -98,7 +98,7 @@ class CheckpointLoader:
             points.append(_checkpoint(last.step, last.path))
         if self._config.enable:
             points.append(_checkpoint(self._trainer.checkpointer.newest_step()))
-        debug(f"checkpoints: {[resume.describe(each) for each in points]}; step -1 stands for the initial weights")
+        debug(f"checkpoints: {[describe(each) for each in points]}; step -1 stands for the initial weights")
         return resume.newest(points) or _checkpoint(INITIAL_WEIGHTS)
 
     def _fallback_for(self, point: Candidate) -> Candidate | None:

@@ -21,6 +21,34 @@ class StepCounter(Protocol):
     def current_step(self) -> int: ...
 
 
+class _RankShare:
+    """One rank's batches, in an endless sequence of shuffled epochs. Raises UsageError if an epoch has none."""
+
+    def __init__(self, examples: int, batch_size: int, seed: int, info: RankInfo) -> None:
+        self._examples = examples
+        self._batch_size = batch_size
+        self._seed = seed
+        self._global_rank = info.replica * info.ranks + info.rank
+        self._global_ranks = info.replicas * info.ranks
+        self._batches_per_epoch = self._examples // (batch_size * self._global_ranks)
+        if not self._batches_per_epoch:
+            needed = f"{self._global_ranks} ranks with batches of {batch_size} need {batch_size * self._global_ranks}"
+            raise UsageError(f"{self._examples} examples are too few for a step: {needed}")
+        self._epoch = -1
+        self._order = torch.empty(0, dtype=torch.long)
+
+    def batch(self, number: int) -> list[int]:
+        """Returns the dataset indices of the batch with this number, counted over all epochs."""
+        epoch, in_epoch = divmod(number, self._batches_per_epoch)
+        if epoch != self._epoch:
+            self._order = torch.empty(0, dtype=torch.long)  # two orders may not fit
+            self._order = permutation(self._examples, self._seed + epoch)
+            self._epoch = epoch
+        first = (in_epoch * self._global_ranks + self._global_rank) * self._batch_size
+        batch: list[int] = self._order[first : first + self._batch_size].tolist()
+        return batch
+
+
 class _BatchesPerStep:
     """Counts the batches that the script takes before each step, to find out whether it fetches ahead."""
 
@@ -72,22 +100,13 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         seed: int = 0,
         environ: Mapping[str, str] = os.environ,
     ) -> None:
-        self._examples = len(data)
-        self._batch_size = batch_size
+        examples = len(data)
         self._optimizer = optimizer
-        self._seed = seed
         info = RankInfo.from_environ(environ)
         if "RANK" not in environ:
             info = info.in_group()
-        self._global_rank = info.replica * info.ranks + info.rank
-        self._global_ranks = info.replicas * info.ranks
-        self._batches_per_epoch = self._examples // (batch_size * self._global_ranks)
-        if not self._batches_per_epoch:
-            needed = f"{self._global_ranks} ranks with batches of {batch_size} need {batch_size * self._global_ranks}"
-            raise UsageError(f"{self._examples} examples are too few for a step: {needed}")
-        self._epoch = -1
-        self._order = torch.empty(0, dtype=torch.long)
-        self._key = f"sampler of {self._examples}"
+        self._share = _RankShare(examples, batch_size, seed, info)
+        self._key = f"sampler of {examples}"
         self._next = 0  # the number of the next batch that the script receives
         self._taken = _BatchesPerStep()
         self._seeks = 0  # each seek makes the prefetched batches invalid
@@ -96,7 +115,7 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         self._sync = getattr(optimizer, "sync", None)  # None with a Manager
         if self._sync is not None:
             self._sync.state.samplers.add(self)
-            settings = {"length": self._examples, "batch size": batch_size, "seed": seed}
+            settings = {"length": examples, "batch size": batch_size, "seed": seed}
             self._sync.state.loaders.add({f"the sampler's {name}": str(value) for name, value in settings.items()})
         route_loaders(StepSampler)
 
@@ -164,11 +183,4 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
 
     def batch(self, step: int) -> list[int]:
         """Returns the dataset indices of this rank's batch number `step`. Without accumulation, that is its step."""
-        epoch, number = divmod(step, self._batches_per_epoch)
-        if epoch != self._epoch:
-            self._order = torch.empty(0, dtype=torch.long)  # two orders may not fit
-            self._order = permutation(self._examples, self._seed + epoch)
-            self._epoch = epoch
-        first = (number * self._global_ranks + self._global_rank) * self._batch_size
-        batch: list[int] = self._order[first : first + self._batch_size].tolist()
-        return batch
+        return self._share.batch(step)

@@ -5,17 +5,15 @@ Only 0.3 has `--section.field VALUE` options. They are parsed here, so that a `t
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import difflib
-import types
 import typing
-from collections import deque
 from contextvars import ContextVar
 from typing import Any
 
 from torchtitan.config import ConfigLoader
 
+from slurm_ft.train.patches.titan.engine.arguments import Arguments
 from slurm_ft.train.patches.titan.engine.config import CONTEXT_LENGTH, microbatches, seq_len, set_batch_size
 from slurm_ft.train.patches.titan.engine.fields import field_name, get_field, set_field
 from slurm_ft.train.patches.titan.engine.release import release
@@ -24,6 +22,7 @@ LOADER_OPTIONS = {"override": 1, "output_dir": 1, "resume_step": 1, "comm_backen
 """torchtitan's own options, with their number of values."""
 BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree", "context_parallel_degree")
 """Recipes derive the model's sharding from these fields, so a later change would make the two disagree."""
+MICROBATCH_TOKENS = "training.num_tokens_per_microbatch_per_dp_rank"
 
 _prepared: ContextVar[Any] = ContextVar("prepared")
 
@@ -33,40 +32,68 @@ def prepared_config() -> Any:
     return _prepared.get()
 
 
+@dataclasses.dataclass
+class _Parsed:
+    """What remains to be done once the options have been read.
+
+    Attributes:
+        loader_arguments: The options that are torchtitan's own, with their values.
+        changed_sections: The section of each field that has been set, by the option's dotted path.
+        sequences: The local batch size, if it was given. It depends on other options, and so is applied last.
+    """
+
+    loader_arguments: list[str] = dataclasses.field(default_factory=list)
+    changed_sections: dict[str, Any] = dataclasses.field(default_factory=dict)
+    sequences: int | None = None
+
+
 def parse_overrides(config: Any, arguments: list[str]) -> Any:
+    """Returns `config` with the command-line options applied. Raises ValueError for an invalid option."""
     switches = _open_sections(config, arguments)
-    remaining = deque(argument for argument in arguments if not _as_switch(argument))
-    own = []
-    changed = {}
-    before = microbatches(config)
-    sequences = None
-    tokens = config.training.num_tokens_per_microbatch_per_dp_rank
-    while remaining:
-        option, equals, value = remaining.popleft().partition("=")
-        if not option.startswith("--"):
-            raise ValueError(f"unexpected argument {option!r}")
-        remaining.extendleft([value] if equals else [])
-        path = option[2:].replace("-", "_")
+    old_microbatches = microbatches(config)
+    old_tokens = config.training.num_tokens_per_microbatch_per_dp_rank
+
+    parsed = _read_options(config, Arguments(argument for argument in arguments if _as_switch(argument) is None))
+
+    sequences = parsed.sequences
+    must_split_batch = microbatches(config) != old_microbatches and MICROBATCH_TOKENS not in parsed.changed_sections
+    if must_split_batch and not sequences:  # a pipeline splits the batch, as in 0.3
+        sequences = old_tokens * old_microbatches // seq_len(config)
+    if sequences is not None:
+        set_batch_size(config, sequences)
+    for flag, is_on in switches.items():
+        set_field(config, flag, is_on)
+    for section in (config.training, *parsed.changed_sections.values()):
+        dataclasses.replace(section)  # the constructor validates
+    _prepared.set(config)
+    return ConfigLoader().load(["--module", __name__, "--config", prepared_config.__name__, *parsed.loader_arguments])
+
+
+def _read_options(config: Any, arguments: Arguments) -> _Parsed:
+    """Reads all options, and sets the fields of `config` that depend on no other option."""
+    parsed = _Parsed()
+    while arguments:
+        option = arguments.take_option()
+        path = _path_of(option)
         if path in LOADER_OPTIONS:
-            own += [option.replace("_", "-"), *(_take(option, str, remaining) for _ in range(LOADER_OPTIONS[path]))]
+            parsed.loader_arguments.append(option.replace("_", "-"))
+            for _ in range(LOADER_OPTIONS[path]):
+                parsed.loader_arguments.append(arguments.take_value(option, str))
         elif path in ("training.seq_len", CONTEXT_LENGTH, field_name(CONTEXT_LENGTH)):
             raise ValueError(f"{option} cannot change the model's length; use --seq-len")
         elif path == "training.global_batch_size":
-            config.training.num_tokens_per_train_step = max(_take(option, int, remaining) * seq_len(config), -1)
+            tokens = arguments.take_value(option, int) * seq_len(config)
+            config.training.num_tokens_per_train_step = max(tokens, -1)
         elif path == "training.local_batch_size":
-            sequences = _take(option, int, remaining)
+            parsed.sequences = arguments.take_value(option, int)
         else:
-            changed[path] = _set_field(config, option, path, remaining)
-    if microbatches(config) != before and "training.num_tokens_per_microbatch_per_dp_rank" not in changed:
-        sequences = sequences or tokens * before // seq_len(config)  # a pipeline splits the batch, as in 0.3
-    if sequences is not None:
-        set_batch_size(config, sequences)
-    for path, is_on in switches.items():
-        set_field(config, path, is_on)
-    for section in (config.training, *changed.values()):
-        dataclasses.replace(section)  # the constructor validates
-    _prepared.set(config)
-    return ConfigLoader().load(["--module", __name__, "--config", prepared_config.__name__, *own])
+            parsed.changed_sections[path] = _set_field(config, option, arguments)
+    return parsed
+
+
+def _path_of(option: str) -> str:
+    """Converts `--section.some-field` to `section.some_field`."""
+    return option.removeprefix("--").replace("-", "_")
 
 
 def _open_sections(config: Any, arguments: list[str]) -> dict[str, bool]:
@@ -74,8 +101,13 @@ def _open_sections(config: Any, arguments: list[str]) -> dict[str, bool]:
 
     As in 0.4, an option may set a field of a feature that stays off.
     """
-    switches = dict(filter(None, map(_as_switch, arguments)))
-    paths = [argument.removeprefix("--").partition("=")[0].replace("-", "_") for argument in arguments]
+    switches: dict[str, bool] = {}
+    for argument in arguments:
+        switch = _as_switch(argument)
+        if switch is not None:
+            flag, is_on = switch
+            switches[flag] = is_on
+    paths = [_path_of(argument.partition("=")[0]) for argument in arguments]
     renamed = [field_name(path) for path in paths if field_name(path) != path]
     for flag, (section, _) in release.SWITCHES.items():
         has_options = any(path.startswith(f"{section}.") for path in renamed)
@@ -94,38 +126,56 @@ def _without_negation(path: str) -> str:
 
 def _as_switch(argument: str) -> tuple[str, bool] | None:
     """Returns the name and the value of a flag that this version has as a section."""
-    path = argument.removeprefix("--").replace("-", "_")
+    if not argument.startswith("--"):
+        return None
+    path = _path_of(argument)
     flag = _without_negation(path)
-    return (flag, flag == path) if argument.startswith("--") and flag in release.SWITCHES else None
+    if flag not in release.SWITCHES:
+        return None
+    return flag, flag == path
 
 
-def _set_field(config: Any, option: str, path: str, remaining: deque[str]) -> Any:
-    """Sets a dotted field from the next argument, or as a flag. Returns its section."""
+def _set_field(config: Any, option: str, arguments: Arguments) -> Any:
+    """Sets the field of an option from the next argument, or as a flag. Returns its section."""
+    path = _path_of(option)
     positive = _without_negation(path)
+    is_negated = positive != path
     *parents, name = field_name(positive).split(".")
+    section = _find_section(config, parents, option)
+    if is_negated and isinstance(getattr(section, name, None), bool):
+        _assign(section, name, False, option)
+        return section
+    if is_negated:  # there is no such flag, so the prefix is part of the field's name
+        name = f"no_{name}"
+    kind = _field_type(section, name, option)
+    value = True if kind is bool else arguments.take_value(option, kind)
+    _assign(section, name, value, option)
+    return section
+
+
+def _find_section(config: Any, names: list[str], option: str) -> Any:
+    """Returns the nested section to which `names` lead. Raises ValueError if there is none."""
     section = config
-    for parent in parents:
-        _field_type(section, parent, option)
-        section = getattr(section, parent)
+    for name in names:
+        _field_type(section, name, option)  # raises for an unknown name
+        section = getattr(section, name)
         if not dataclasses.is_dataclass(section):
-            raise ValueError(f"{option}: the config has no section {parent}; set it in the config function")
-    value: Any
-    if positive != path and isinstance(getattr(section, name, None), bool):
-        value = False
-    else:
-        name = name if positive == path else f"no_{name}"
-        kind = _field_type(section, name, option)
-        value = True if kind is bool else _take(option, kind, remaining)
+            raise ValueError(f"{option}: the config has no section {name}; set it in the config function")
+    return section
+
+
+def _assign(section: Any, name: str, value: Any, option: str) -> None:
+    """Sets a field. Raises ValueError for one that only the config function may set."""
     if name in BUILT_INTO_MODEL and value != getattr(section, name):
         raise ValueError(f"{option}: the model is built from this field; set it in the config function")
     try:
         setattr(section, name, value)
     except dataclasses.FrozenInstanceError:
         raise ValueError(f"{option} is read-only; set it in the config function") from None
-    return section
 
 
 def _field_type(section: Any, name: str, option: str) -> Any:
+    """Returns the type annotation of a field. Raises ValueError if the section has no such field."""
     kinds = {item.name: item.type for item in dataclasses.fields(section)}
     if name not in kinds:
         similar = "".join(f"; did you mean {match}?" for match in difflib.get_close_matches(name, kinds, 1))
@@ -134,21 +184,3 @@ def _field_type(section: Any, name: str, option: str) -> Any:
         return typing.get_type_hints(type(section))[name] if isinstance(kinds[name], str) else kinds[name]
     except NameError:  # an annotation of this section names a class that is not imported
         return type(getattr(section, name))
-
-
-def _take(option: str, kind: Any, remaining: deque[str]) -> Any:
-    if not remaining or remaining[0].startswith("--"):
-        raise ValueError(f"{option} needs a value")
-    text = remaining.popleft()
-    choices = typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, types.UnionType) else (kind,)
-    if text == "None" and types.NoneType in choices:
-        return None
-    for choice in choices:
-        with contextlib.suppress(ValueError, KeyError):
-            if choice in (int, float, str):
-                return choice(text)
-            if choice == list[str]:
-                return text.split(",") if text else []
-            if choice is bool or typing.get_origin(choice) is typing.Literal:
-                return {str(value): value for value in typing.get_args(choice) or (True, False)}[text]
-    raise ValueError(f"{option}: {text!r} is not a valid {kind.__name__ if isinstance(kind, type) else kind}")

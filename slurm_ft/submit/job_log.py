@@ -11,6 +11,7 @@ the run, stderr says that it is incomplete.
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import sys
@@ -126,7 +127,7 @@ class _Replaced(Exception):
 
 
 class _JobLog:
-    """One head's writing of the job log. It owns the two descriptors."""
+    """The threads with which one head writes the job log. It owns the two descriptors."""
 
     def __init__(
         self,
@@ -144,22 +145,18 @@ class _JobLog:
         self._stopped = threading.Event()
         self._events_offset: int | None = log_size(paths.events)
         self._writer = _read_writer(paths)
-        self._earlier_session = None if is_failover else session_id(paths.root)
-        self._session = ""
-        self._recorded: dict[str, Any] = {}
-        self._select(settings, position)
-
-    def _select(self, settings: LogSettings, position: OutputPosition) -> None:
-        self._settings = settings
-        target = LogTarget.parse(settings.ranks or None)
-        self._ranks = RankOutput(self._paths, target, position, settings.labels, is_brief=not settings.verbose)
+        self._verbose = settings.verbose
+        self._ranks: _OutputCopy | None = None
+        if settings.ranks:
+            session = _OwnSession(paths, earlier=None if is_failover else session_id(paths.root))
+            self._ranks = _OutputCopy(paths, settings, position, output, session)
 
     @contextlib.contextmanager
     def streaming(self) -> Iterator[None]:
         """Copies in background threads during the block, and gives them FLUSH_TIMEOUT to catch up after it."""
-        workers = [self._copy_events, self._refresh_cache]
-        if self._settings.ranks:
-            workers.append(self._copy_output)
+        workers: list[Callable[[], None]] = [self._copy_events, self._refresh_cache]
+        if self._ranks is not None:
+            workers.append(functools.partial(self._copy_output, self._ranks))
         threads = [threading.Thread(target=self._retry, args=(work,), name="job log", daemon=True) for work in workers]
         for thread in threads:
             thread.start()
@@ -172,7 +169,7 @@ class _JobLog:
             if not any(thread.is_alive() for thread in threads):
                 self._events.close()
                 self._output.close()
-            elif self._settings.ranks and threads[-1].is_alive():
+            elif self._ranks is not None and threads[-1].is_alive():
                 notice = threading.Thread(target=self._say_output_is_incomplete, name="job log", daemon=True)
                 notice.start()
                 notice.join(POLL_INTERVAL)  # stderr may be stuck too
@@ -211,76 +208,111 @@ class _JobLog:
             self._stopped.is_set,
             wait=self._pause,
             since=since,
-            verbose=self._settings.verbose,
+            verbose=self._verbose,
             mid_job=self._is_failover,
         )
 
-    def _copy_output(self) -> None:
+    def _copy_output(self, ranks: _OutputCopy) -> None:
         while True:
-            last = self._stopped.is_set()
-            is_quiet = True
-            for line in self._ranks.poll(last):
-                self._write(line)
-                is_quiet = False
-            if self._has_own_session():
-                self._record()
-                if is_quiet and self._settings.may_switch:
-                    self._switch_if_replica_is_out()
-            if last:
+            is_last = self._stopped.is_set()
+            ranks.poll(is_last)
+            if is_last:
                 return
             self._pause()
-
-    def _write(self, line: bytes) -> None:
-        with contextlib.suppress(OSError):
-            while line:
-                written = os.write(self._output.fileno(), line)
-                line = line[written:]
-
-    def _has_own_session(self) -> bool:
-        """Returns False until this head has the lease. Until then the run folder may belong to another job."""
-        if not self._session:
-            session = session_id(self._paths.root)
-            if session != self._earlier_session:
-                self._session = session
-        return bool(self._session)
-
-    def _record(self) -> None:
-        """Writes down how far the output is copied, if a later head could open the log's files."""
-        if not self._settings.output_file or not self._settings.events_file:
-            return
-        record = {
-            "session": self._session,
-            "settings": asdict(self._settings),
-            "position": asdict(self._ranks.position),
-        }
-        if record != self._recorded:
-            with contextlib.suppress(OSError):  # the position must not be ahead of what the next head finds
-                publish(self._output.fileno())
-            write_json(self._paths.job_log, record, indent=None)
-            self._recorded = record
-
-    def _switch_if_replica_is_out(self) -> None:
-        """Continues with a training replica's output if the selected one has been given up or has no node."""
-        try:
-            state = read_json(self._paths.state)
-        except RunFolderError:
-            return
-        if state.get("session") != self._session:
-            return
-        rows = status.from_state(state).replicas
-        replica, slash, rank = self._settings.ranks.partition("/")
-        is_out = any(row.id == int(replica) and row.state in (State.FAILED, State.PARKED) for row in rows)
-        training = [row.id for row in rows if row.state in (State.TRAINING, State.RUNNING)]
-        if is_out and training:
-            successor = training[0]
-            ranks = f"{successor}{slash}{rank}"
-            self._select(replace(self._settings, ranks=ranks), end_of_output(self._paths, LogTarget.parse(ranks)))
-            self._write(f"slurm-ft: replica {replica} is down; the output of replica {successor} follows\n".encode())
 
     def _refresh_cache(self) -> None:
         """Keeps the event log's cached summary up to date, which keeps `slurm-ft status` fast."""
         while not self._stopped.wait(CACHE_INTERVAL):
             ledger_of(self._paths)
+
+
+class _OwnSession:
+    """Finds the session of this head. Until it has the lease, the run folder may show the `earlier` one."""
+
+    def __init__(self, paths: RunPaths, earlier: str | None) -> None:
+        self._paths = paths
+        self._earlier = earlier
+        self._id: str | None = None
+
+    def poll(self) -> str | None:
+        """Returns the session's ID, or None if it has not begun. Reads the run folder only until it has."""
+        if self._id is None:
+            current = session_id(self._paths.root)
+            if current and current != self._earlier:
+                self._id = current
+        return self._id
+
+
+class _OutputCopy:
+    """Copies the selected ranks' output to a descriptor, and records how far it has got. One thread uses it."""
+
+    def __init__(
+        self, paths: RunPaths, settings: LogSettings, position: OutputPosition, descriptor: int, session: _OwnSession
+    ) -> None:
+        self._paths = paths
+        self._descriptor = descriptor
+        self._session = session
+        self._recorded: dict[str, Any] = {}  # what this head has last written to job_log.json
+        self._select(settings, position)
+
+    def _select(self, settings: LogSettings, position: OutputPosition) -> None:
+        self._settings = settings
+        target = LogTarget.parse(settings.ranks)
+        self._ranks = RankOutput(self._paths, target, position, settings.labels, is_brief=not settings.verbose)
+
+    def poll(self, is_last: bool) -> None:
+        """Copies the new lines. With `is_last`, also unterminated ones."""
+        is_quiet = True
+        for line in self._ranks.poll(is_last):
+            self._write(line)
+            is_quiet = False
+        session = self._session.poll()
+        if session is None:
+            return
+        self._record(session)
+        if is_quiet and self._settings.may_switch:
+            self._switch_if_replica_is_out(session)
+
+    def _write(self, line: bytes) -> None:
+        with contextlib.suppress(OSError):
+            while line:
+                written = os.write(self._descriptor, line)
+                line = line[written:]
+
+    def _record(self, session: str) -> None:
+        """Writes down how far the output is copied, if a later head could open the log's files."""
+        if not self._settings.output_file or not self._settings.events_file:
+            return
+        record = {"session": session, "settings": asdict(self._settings), "position": asdict(self._ranks.position)}
+        if record != self._recorded:
+            with contextlib.suppress(OSError):  # the position must not be ahead of what the next head finds
+                publish(self._descriptor)
+            write_json(self._paths.job_log, record, indent=None)
+            self._recorded = record
+
+    def _switch_if_replica_is_out(self, session: str) -> None:
+        """Continues with a training replica's output if the selected one has been given up or has no node."""
+        replica, slash, rank = self._settings.ranks.partition("/")
+        successor = _successor_of(int(replica), self._paths, session)
+        if successor is None:
+            return
+        ranks = f"{successor}{slash}{rank}"
+        self._select(replace(self._settings, ranks=ranks), end_of_output(self._paths, LogTarget.parse(ranks)))
+        self._write(f"slurm-ft: replica {replica} is down; the output of replica {successor} follows\n".encode())
+
+
+def _successor_of(replica: int, paths: RunPaths, session: str) -> int | None:
+    """Returns the first training replica if the session's status shows `replica` as out of the run, otherwise None."""
+    try:
+        state = read_json(paths.state)
+    except RunFolderError:
+        return None
+    if state.get("session") != session:
+        return None
+    rows = status.from_state(state).replicas
+    is_out = any(row.id == replica and row.state in (State.FAILED, State.PARKED) for row in rows)
+    training = [row.id for row in rows if row.state in (State.TRAINING, State.RUNNING)]
+    return training[0] if is_out and training else None
 
 
 def _file_of(descriptor: int) -> str:

@@ -47,7 +47,7 @@ def test_each_line_appears_once_across_a_failover_and_a_requeue(paths, tmp_path)
 def test_output_that_could_not_be_copied_in_time_is_pointed_out(paths, tmp_path, monkeypatch):
     monkeypatch.setattr(job_log, "FLUSH_TIMEOUT", 0.1)
     is_read = threading.Event()
-    monkeypatch.setattr(job_log._JobLog, "_write", lambda self, line: is_read.wait())
+    monkeypatch.setattr(job_log._OutputCopy, "_write", lambda self, line: is_read.wait())
     log = tmp_path / "slurm-1.out"
     with open(log, "a") as file:
         settings = job_log.LogSettings("0/0", False, False, False, "", "")

@@ -19,7 +19,7 @@ from slurm_ft.observe.event_messages import EventMessages
 from slurm_ft.observe.event_text import describe_source
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.routine_events import RoutineFilter, is_initial_sync
+from slurm_ft.observe.routine_events import MilestoneFilter, is_initial_sync
 from slurm_ft.observe.text import clean, pad, span, width
 
 NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
@@ -43,7 +43,7 @@ class EventFormatter:
         self._columns = columns
         self._context = EventContext()
         self._messages = EventMessages(self._context, verbose)
-        self._routine = RoutineFilter(self._context)
+        self._milestones = MilestoneFilter(self._context)
         self._sources: dict[int | None, str] = {}  # where each replica's current attempt has got its state
         self._statement: list[str] = []  # the last statement of protection
 
@@ -101,7 +101,7 @@ class EventFormatter:
             return texts if message_has_news else [*texts, news]
         if news:
             return [news]
-        if message and not self._routine.is_routine(event):
+        if message and self._milestones.admit(event):
             return self._own_texts(event, message)
         return []
 
@@ -149,7 +149,7 @@ class EventFormatter:
             source = describe_source(event.data)
         if not source and replica.failure is None:
             return None
-        self._routine.on_resumed(replica.id)
+        self._milestones.on_resumed(replica.id)
 
         news = f"training resumed from {source}" if source else "training again"
         incident = self._context.incidents.latest.get(replica.id)

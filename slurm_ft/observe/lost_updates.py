@@ -82,79 +82,118 @@ class _Attempt:
         return LostUpdates(max(0, reached - self.first + 1), knows_end and reports_every_step)
 
 
-class LostUpdateCounter:
-    """Observes all of a run's events, before commits are merged."""
+class _Restarts:
+    """Counts the updates that the restarts of one replica have undone, in a program without torchft."""
 
-    def __init__(self) -> None:
-        self._settled = LostUpdates()
-        self._current: dict[int, _Attempt] = {}
-        self._previous: dict[int, _Attempt] = {}
-        self._newest_commit: Commits | None = None
-        self._commit_before_start: dict[tuple[int, int | None], Commits] = {}  # by replica and attempt
-        self._rolled_back = 0
+    def __init__(self, first_attempt: int | None) -> None:
+        self.current = _Attempt(first_attempt)
+        self._previous: _Attempt | None = None  # the attempt with which `current` is compared
+        self._settled = LostUpdates()  # what was lost before `_previous` began
 
     @property
-    def total(self) -> LostUpdates:
-        if self._newest_commit is not None:  # with torchft, all replicas share the committed updates
-            return LostUpdates(self._rolled_back)
-        latest = (self._current[replica].lost_after(before) for replica, before in self._previous.items())
-        return _sum(self._settled, *latest)
+    def lost(self) -> LostUpdates:
+        if self._previous is None:
+            return self._settled
+        return _sum(self._settled, self.current.lost_after(self._previous))
 
-    def observe(self, event: Event) -> None:
-        if event.kind is Kind.COMMITS:
-            for _, commits in from_record(event):
-                self._advance(commits)
-        elif event.kind is Kind.RUN_STARTED and event.data.get("relaunched"):
-            for replica in self._current.keys() - self._previous.keys():
-                if not self._current[replica].trained:  # it was held before its first update
-                    self._current[replica].exited = True
-        elif event.replica is None:
-            return
-        elif event.kind is Kind.RANKS_STARTED:
-            self._start(event.replica, get_int(event.data, "attempt"))
-        elif event.kind is Kind.COMMIT:
-            self._commit(event.replica, event)
-        elif event.replica in self._current:
-            attempt = self._current[event.replica]
-            if event.data.get("attempt", attempt.number) == attempt.number:
-                _update(attempt, event)
+    def restart(self, number: int | None) -> None:
+        ended = self.current
+        has_changed_nothing = not ended.trained and ended.resumed is None
+        if self._previous is None or not has_changed_nothing:  # otherwise the comparison skips that attempt
+            self._settled = self.lost
+            self._previous = ended
+        self.current = _Attempt(number, stride=ended.stride)
 
-    def _start(self, replica: int, number: int | None) -> None:
-        ended = self._current.get(replica)
-        if ended is not None and (number or 0) <= (ended.number or 0):
-            return  # a follower may see events again that its initial count includes
-        if self._newest_commit is not None:
-            self._commit_before_start[replica, number] = self._newest_commit
-        self._current[replica] = _Attempt(number, stride=ended.stride if ended else None)
-        if ended is None:
-            return
-        if before := self._previous.get(replica):
-            if not ended.trained and ended.resumed is None:
-                return  # it has changed nothing, so the new attempt is compared with the one before
-            self._settled = _sum(self._settled, ended.lost_after(before))
-        self._previous[replica] = ended
+    def relaunch(self) -> None:
+        """Notes that the run starts again in the same job. A first attempt was then held before its first update."""
+        if self._previous is None and not self.current.trained:
+            self.current.exited = True
 
-    def _commit(self, replica: int, event: Event) -> None:
+
+class _Rollbacks:
+    """Counts the committed updates that restarts have undone, in a program with torchft.
+
+    Attributes:
+        newest: The last commits that are in the model, or None if nothing was committed.
+        lost: The number of updates.
+    """
+
+    def __init__(self) -> None:
+        self.newest: Commits | None = None
+        self.lost = 0
+        self._newest_at_start: dict[tuple[int, int | None], Commits] = {}  # by replica and attempt
+
+    def start_attempt(self, replica: int, number: int | None) -> None:
+        if self.newest is not None:
+            self._newest_at_start[replica, number] = self.newest
+
+    def add_commit(self, replica: int, event: Event) -> None:
         """Counts a rollback if an attempt's first commit repeats a sync step from before the attempt's start."""
         commit = from_event(event)
         if not commit.committed:
             return
-        before = self._commit_before_start.pop((replica, get_int(event.data, "attempt")), None)
+        before = self._newest_at_start.pop((replica, get_int(event.data, "attempt")), None)
         if before is not None and commit.first <= before.last:
-            if before.train and commit.train:
-                resumed = commit.train[0] - max(1, commit.lost)  # `lost` is the training steps that a vote covers
-                self._rolled_back += max(0, before.train[1] - resumed)
-            else:
-                self._rolled_back += before.last - commit.first + 1
-            self._commit_before_start.clear()  # the other replicas repeat the same steps
-            self._newest_commit = commit
-        self._advance(commit)
+            self.lost += _repeated_updates(before, commit)
+            self._newest_at_start.clear()  # the other replicas repeat the same steps
+            self.newest = commit
+        self.advance(commit)
 
-    def _advance(self, commits: Commits) -> None:
+    def advance(self, commits: Commits) -> None:
         if not commits.committed:
             return
-        if self._newest_commit is None or commits.last > self._newest_commit.last:
-            self._newest_commit = commits
+        if self.newest is None or commits.last > self.newest.last:
+            self.newest = commits
+
+
+def _repeated_updates(before: Commits, commit: Commits) -> int:
+    """Returns the updates up to `before` that are repeated from `commit` on: training steps, or else sync steps."""
+    if before.train and commit.train:
+        resumed = commit.train[0] - max(1, commit.lost)  # `lost` is the training steps that a vote covers
+        return max(0, before.train[1] - resumed)
+    return before.last - commit.first + 1
+
+
+class LostUpdateCounter:
+    """Observes all of a run's events, before commits are merged."""
+
+    def __init__(self) -> None:
+        self._restarts: dict[int, _Restarts] = {}  # by replica
+        self._rollbacks = _Rollbacks()
+
+    @property
+    def total(self) -> LostUpdates:
+        if self._rollbacks.newest is not None:  # with torchft, all replicas share the committed updates
+            return LostUpdates(self._rollbacks.lost)
+        return _sum(*(restarts.lost for restarts in self._restarts.values()))
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.COMMITS:
+            for _, commits in from_record(event):
+                self._rollbacks.advance(commits)
+        elif event.kind is Kind.RUN_STARTED and event.data.get("relaunched"):
+            for restarts in self._restarts.values():
+                restarts.relaunch()
+        elif event.replica is None:
+            return
+        elif event.kind is Kind.RANKS_STARTED:
+            self._start_attempt(event.replica, get_int(event.data, "attempt"))
+        elif event.kind is Kind.COMMIT:
+            self._rollbacks.add_commit(event.replica, event)
+        elif event.replica in self._restarts:
+            attempt = self._restarts[event.replica].current
+            if event.data.get("attempt", attempt.number) == attempt.number:
+                _update(attempt, event)
+
+    def _start_attempt(self, replica: int, number: int | None) -> None:
+        restarts = self._restarts.get(replica)
+        if restarts is None:
+            self._restarts[replica] = _Restarts(number)
+        elif (number or 0) > (restarts.current.number or 0):
+            restarts.restart(number)
+        else:  # a follower may see events again that its initial count includes
+            return
+        self._rollbacks.start_attempt(replica, number)
 
 
 def _update(attempt: _Attempt, event: Event) -> None:

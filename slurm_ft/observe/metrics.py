@@ -174,8 +174,8 @@ def _of_training(run_status: RunStatus, ledger: Ledger) -> Iterator[Sample]:
         yield Sample("slurm_ft_training_loss", {}, mean(losses))
     work = ledger.work
     # Without commits, each replica rolls back by itself, and state.json is newer than the event log.
-    separate = ledger.counter.most_reported | Counter({row.id: row.tokens or 0 for row in rows})
-    if tokens := ledger.counter.most_tokens if work.planned_batches or ledger.training.members else separate.total():
+    separate = ledger.counter.tokens.highest | Counter({row.id: row.tokens or 0 for row in rows})
+    if tokens := ledger.most_tokens if work.planned_batches or ledger.training.members else separate.total():
         yield Sample("slurm_ft_training_tokens_total", {}, tokens)
     if work.planned_batches:
         yield Sample("slurm_ft_training_trained_ratio", {}, work.batches / work.planned_batches)

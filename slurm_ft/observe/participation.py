@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from operator import attrgetter
 
-from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.sessions import Attempt, SessionLedger
 
 
 def participants(ledger: Ledger) -> list[tuple[float, int]]:

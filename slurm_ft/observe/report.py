@@ -24,7 +24,8 @@ from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import COMM_ABORT, STAGES, VOTES, Incident
 from slurm_ft.observe.jobs import with_queue
-from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.sessions import Attempt, SessionLedger
 from slurm_ft.observe.status import (
     RIGHT,
     RunStatus,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from slurm_ft.core.events import get_int
 from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
@@ -36,10 +35,10 @@ def data_lines(ledger: Ledger) -> list[str]:
     lines = work.lines()
     if missing := work.planned_batches - work.batches:
         lines.append(f"  missing because a replica was absent or a step failed: {missing}")
-    own_count = ledger.counter.own_count
-    if taken_over := get_int(own_count, "taken_over"):
-        lines.append(f"  among the {work.batches}, taken over from the data of absent replicas: {taken_over}")
-    if own_count or ledger.sessions[-1].retries_data:  # the data position is then committed together with the weights
+    count = ledger.counter.titan_count
+    if count is not None and count.taken_over:
+        lines.append(f"  among the {work.batches}, taken over from the data of absent replicas: {count.taken_over}")
+    if count is not None or ledger.sessions[-1].retries_data:  # the data position is then committed with the weights
         lines.append("  repeated because of failures: 0")
     return lines
 

@@ -12,12 +12,15 @@ by one sync interval of a replica at each start or failure.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import NamedTuple
 
 from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, get_int
 from slurm_ft.observe.incidents import Vote
+from slurm_ft.observe.sessions import Attempt, SessionLedger
+from slurm_ft.observe.work_tally import CountedSteps, Tally, steps_after, training_steps
 
 
 @dataclass
@@ -69,51 +72,111 @@ class Work:
         return [f"trained {self.batches} of {self.planned_batches} planned replica batches ({share:.1f} %){tokens}"]
 
 
-_Total = Literal["trained", "planned"]
+class TitanCount(NamedTuple):
+    """The exact count in a BATCHES event of `titan`. Earlier releases counted only batches, and not tokens.
+
+    Attributes:
+        trained: The batches in the model.
+        taken_over: Those among them that came from the data of absent replicas.
+        has_tokens: Whether the next three were reported.
+        tokens: The tokens in the model.
+        planned_tokens: The tokens without failures.
+        step_tokens: The tokens of all replicas in one training step.
+    """
+
+    trained: int
+    taken_over: int
+    has_tokens: bool
+    tokens: int
+    planned_tokens: int
+    step_tokens: int
+
+    @staticmethod
+    def from_event(event: Event) -> TitanCount:
+        data = event.data
+        return TitanCount(
+            trained=get_int(data, "trained") or 0,
+            taken_over=get_int(data, "taken_over") or 0,
+            has_tokens="tokens" in data,
+            tokens=get_int(data, "tokens") or 0,
+            planned_tokens=get_int(data, "planned_tokens") or 0,
+            step_tokens=get_int(data, "step_tokens") or 0,
+        )
 
 
-class _Entry(NamedTuple):
-    """What a vote has added to a total: `amount` batches for each of the sync `steps`."""
+class ProgramTokens:
+    """The replicas' own token counters, and the size of a batch that follows from them.
 
-    vote: Vote
-    total: _Total
-    steps: range
-    amount: float
+    Attributes:
+        latest: Each replica's counter.
+        highest: Its highest value in a progress sample.
+    """
+
+    def __init__(self) -> None:
+        self.latest: dict[int, int] = {}
+        self.highest = Counter[int]()
+        self._sampled_tokens = 0.0
+        self._sampled_batches = 0
+
+    @property
+    def batch_size(self) -> float | None:
+        """The mean tokens of a batch, or None if nothing was measured."""
+        return self._sampled_tokens / self._sampled_batches if self._sampled_batches else None
+
+    def record_progress(self, replica: int, tokens: int) -> None:
+        self.latest[replica] = tokens
+        self.highest[replica] = max(tokens, self.highest[replica])
+
+    def record_vote(self, vote: Vote) -> None:
+        if vote.commits.tokens:
+            self.latest |= dict.fromkeys(vote.replicas, vote.commits.tokens)
+
+    def measure_between(self, before: Vote, vote: Vote) -> None:
+        """Measures the size of a batch if two votes are consecutive. Each has the mean of its replicas' counters."""
+        old = before.commits
+        new = vote.commits
+        is_next = before.replicas == vote.replicas and old.committed and old.last + 1 == new.first
+        if not is_next:
+            return
+        if old.tokens and new.tokens and new.tokens >= old.tokens:
+            self._sampled_tokens += (new.tokens - old.tokens) * len(vote.replicas)
+            self._sampled_batches += training_steps(new, new.first) * len(vote.replicas)
+
+    def replace_measurements(self, tokens: int, batches: int) -> None:
+        self._sampled_tokens = tokens
+        self._sampled_batches = batches
 
 
 class WorkCounter:
     """Follows the successful votes of a run.
 
     Attributes:
-        reported: Each replica's own token counter.
-        most_reported: Its highest value in a progress sample.
+        tokens: What the program says about its tokens.
+        titan_count: `titan`'s latest count, if any.
         undone: For each vote, how many of its last sync steps a rollback has taken back.
         rejected: The batches of each step that was committed without an update, by training step.
-        own_count: The data of `titan`'s latest count, if any.
-        most_tokens: The highest count of tokens so far.
-        newest: The last commits that are in the model.
     """
 
     def __init__(self) -> None:
-        self.reported: dict[int, int] = {}
-        self.most_reported = Counter[int]()
+        self.tokens = ProgramTokens()
+        self.titan_count: TitanCount | None = None
         self.undone = Counter[Vote]()
         self.rejected: dict[int, int] = {}
-        self.own_count: dict[str, Any] = {}
-        self.most_tokens = 0
-        self.newest: Commits | None = None
-        self._totals: dict[_Total, float] = {"trained": 0, "planned": 0}
-        self._entries: list[_Entry] = []  # kept so that a rollback can take them back
-        self._gaps: list[range] = []  # the sync steps before `newest` whose reports have not arrived
-        self._counted_through = -1  # the last sync step in `own_count`
-        self._sampled_tokens = 0.0
-        self._sampled_batches = 0
+        self._trained = Tally()
+        self._planned = Tally()
+        self._steps = CountedSteps()
+
+    @property
+    def newest(self) -> Commits | None:
+        """The last commits that are in the model."""
+        return self._steps.newest
 
     @property
     def batch_tokens(self) -> float:
         """The mean size of a batch, or 0 if it is unknown."""
-        if self._sampled_batches:
-            return self._sampled_tokens / self._sampled_batches
+        measured = self.tokens.batch_size
+        if measured is not None:
+            return measured
         newest = self.newest
         if newest is None or not newest.train:
             return 0.0
@@ -121,17 +184,46 @@ class WorkCounter:
 
     def total(self, is_undisturbed: bool = False) -> Work:
         """Returns the count. The program's counters are more precise than a mean size, unless they are wrong."""
-        batches = max(0.0, self._totals["trained"] - sum(self.rejected.values()))
-        planned = max(batches, self._totals["planned"])
-        tokens = round(batches * self.batch_tokens)
-        reported = sum(self.reported.values())
-        lacks_last_step = 0 <= tokens - reported <= self.batch_tokens * len(self.reported)
-        are_counters_right = not self.own_count and (is_undisturbed or lacks_last_step)
+        batches = max(0.0, self._trained.batches - sum(self.rejected.values()))
+        planned = max(batches, self._planned.batches)
+        batch_tokens = self.batch_tokens
+        tokens = round(batches * batch_tokens)
+        reported = sum(self.tokens.latest.values())
+        lacks_last_step = 0 <= tokens - reported <= batch_tokens * len(self.tokens.latest)
+        are_counters_right = self.titan_count is None and (is_undisturbed or lacks_last_step)
         if not tokens or are_counters_right:
             tokens = reported
-        return Work(tokens, tokens + round((planned - batches) * self.batch_tokens), round(batches), round(planned))
+        return Work(tokens, tokens + round((planned - batches) * batch_tokens), round(batches), round(planned))
 
-    def follow(self, vote: Vote, started: float) -> None:
+    def count_commit(self, vote: Vote, attempts: Sequence[Attempt], session: SessionLedger, takes_over: bool) -> None:
+        """Counts a successful vote, which its `attempts` have recorded already.
+
+        With `takes_over`, they also train the batches of absent replicas, so their counters overstate a batch.
+        """
+        self._take_back_repeated(vote, started=max(attempt.started for attempt in attempts))
+        self._add(vote, attempts, session)
+
+        attempt = attempts[0]
+        last_two = attempt.votes[-2:]
+        if len(attempt.votes) == 2 and not attempt.left_out:  # the first votes are logged for each replica
+            self._complete_first_vote(last_two[0], interval=vote.commits.lost)
+        is_size_known = self.titan_count is not None and self.titan_count.has_tokens
+        if attempt.left_out.isdisjoint(last_two) and not takes_over and not is_size_known:
+            self.tokens.measure_between(last_two[0], vote)
+
+    def adopt(self, count: TitanCount, sync_step: int, replicas: int) -> None:
+        """Adopts `titan`'s count up to `sync_step` from the first replica that reports it."""
+        if sync_step <= self._steps.final_through:
+            return
+        self._steps.final_through = sync_step
+        self.titan_count = count
+        self._trained.batches = count.trained
+        if count.step_tokens:
+            self.tokens.replace_measurements(count.step_tokens, batches=replicas)
+            self._trained.batches = count.tokens / self.batch_tokens
+            self._planned.batches = count.planned_tokens / self.batch_tokens
+
+    def _take_back_repeated(self, vote: Vote, started: float) -> None:
         """Takes back what a vote repeats. `started` is when the last of its replicas has started."""
         new = vote.commits
         old = self.newest
@@ -140,7 +232,9 @@ class WorkCounter:
         if started <= old.ended and (new.quorum_id or 0) <= (old.quorum_id or 0):
             return  # another replica's report of the same commit
         if new.train and old.train and new.train[0] - max(1, new.lost) >= old.train[1]:
-            self._entries.clear()  # the checkpoint has restored the training, but not torchft's step
+            # The checkpoint has restored the training, but not torchft's step.
+            self._planned.settle()
+            self._trained.settle()
         elif new.last == 0:  # a replica that finds no donor commits this step, and may then load a checkpoint or exit
             self.undone[vote] = 1
             return
@@ -148,102 +242,34 @@ class WorkCounter:
 
     def _roll_back(self, first: int) -> None:
         """Takes back the work of the sync steps from `first` on."""
-        for index, entry in enumerate(self._entries):
-            if first < entry.steps.stop:
-                kept = range(entry.steps.start, first)
-                self._totals[entry.total] -= entry.amount * (len(entry.steps) - len(kept))
-                self._entries[index] = entry._replace(steps=kept)
-                commits = entry.vote.commits
-                self.undone[entry.vote] = min(len(commits), commits.last + 1 - first)
-        self.newest = None
-        self._gaps.clear()
-        self._counted_through = first - 1
+        for tally in (self._planned, self._trained):
+            for vote in tally.roll_back(first):
+                self.undone[vote] = min(len(vote.commits), vote.commits.last + 1 - first)
+        self._steps.roll_back(first)
 
-    def add(self, vote: Vote, left_out: int, replicas: int, is_exact: bool) -> None:
-        """Counts a vote, whose first sync step has only healed `left_out` of its replicas.
-
-        With `is_exact`, the members of a quorum train the batches of all the job's `replicas`.
-        """
-        commits = vote.commits
-        has_only_healed = left_out == len(vote.replicas) * len(commits)
-        if vote in self.undone or (has_only_healed and not is_exact):  # the donor's report of this step will count
+    def _add(self, vote: Vote, attempts: Sequence[Attempt], session: SessionLedger) -> None:
+        if vote in self.undone:
             return
-        for steps in self._take_new_steps(commits):
-            self._enter(vote, "planned", steps, replicas)
-            if is_exact:
-                self._enter(vote, "trained", steps, replicas)
-        if not is_exact:
-            self._enter(vote, "trained", _after(commits, self._counted_through), len(vote.replicas) - left_out)
-            self._enter(vote, "trained", _after(commits, max(self._counted_through, commits.first)), left_out)
-        if self.newest is None or commits.last > self.newest.last:
-            self.newest = commits
+        commits = vote.commits
+        if session.exact_data:  # the members of a quorum train the batches of all the job's replicas
+            for steps in self._steps.take(commits):
+                self._planned.add(vote, steps, session.replicas)
+                self._trained.add(vote, steps, session.replicas)
+            return
 
-    def _take_new_steps(self, commits: Commits) -> list[range]:
-        """Returns the sync steps of `commits` that no replica has reported before.
+        healed = sum(vote in attempt.left_out for attempt in attempts)  # these add nothing to the first sync step
+        if healed == len(vote.replicas) * len(commits):  # the donor's report of this step will count
+            return
+        for steps in self._steps.take(commits):
+            self._planned.add(vote, steps, session.replicas)
+        final_through = self._steps.final_through
+        self._trained.add(vote, steps_after(commits, final_through), len(vote.replicas) - healed)
+        self._trained.add(vote, steps_after(commits, max(final_through, commits.first)), healed)
 
-        A replica that has just started reports each commit at once, so it can overtake the batches of its donor.
-        """
-        own = _after(commits, self._counted_through)
-        late = [range(max(gap.start, own.start), min(gap.stop, own.stop)) for gap in self._gaps]
-        before = [range(gap.start, min(gap.stop, own.start)) for gap in self._gaps]
-        behind = [range(max(gap.start, own.stop), gap.stop) for gap in self._gaps]
-        known = max(self._counted_through, self.newest.last if self.newest else -1)
-        self._gaps = list(filter(None, [*before, *behind, range(known + 1, commits.first)]))
-        return [*filter(None, late), _after(commits, known)]
-
-    def _enter(self, vote: Vote, name: _Total, steps: range, factor: int) -> None:
-        """Adds to a total `factor` times the training steps that a vote has in these sync steps."""
-        amount = factor * (_training_steps(vote.commits, steps.start) - _training_steps(vote.commits, steps.stop))
-        self._totals[name] += amount
-        if factor:
-            self._entries.append(_Entry(vote, name, steps, amount / max(1, len(steps))))
-
-    def complete(self, first: Vote, interval: int) -> None:
+    def _complete_first_vote(self, first: Vote, interval: int) -> None:
         """Adds the step that an attempt's `first` vote lacks if the program reports each step after its commit."""
         counted = first.commits.lost
         lacks_one_step = counted > 1 and counted == interval - 1
-        if self.own_count or not lacks_one_step:
-            return
-        for index, entry in enumerate(self._entries):
-            if entry.vote is first and len(entry.steps) == 1:
-                self._totals[entry.total] += entry.amount / counted
-                self._entries[index] = entry._replace(amount=entry.amount * interval / counted)
-
-    def sample(self, before: Vote, vote: Vote) -> None:
-        """Measures the size of a batch between two votes. Each has the mean of its replicas' counters."""
-        old = before.commits
-        new = vote.commits
-        is_next = before.replicas == vote.replicas and old.committed and old.last + 1 == new.first
-        if not is_next or "tokens" in self.own_count:
-            return
-        if old.tokens and new.tokens and new.tokens >= old.tokens:
-            self._sampled_tokens += (new.tokens - old.tokens) * len(vote.replicas)
-            self._sampled_batches += _training_steps(new, new.first) * len(vote.replicas)
-
-    def correct(self, event: Event, sync_step: int, replicas: int) -> None:
-        """Adopts `titan`'s count from the first replica that reports it. Earlier releases counted only batches."""
-        if sync_step <= self._counted_through:
-            return
-        self._counted_through = sync_step
-        data = self.own_count = dict(event.data)
-        totals = self._totals
-        totals["trained"] = get_int(data, "trained") or 0
-        if step_tokens := get_int(data, "step_tokens"):
-            self._sampled_tokens = step_tokens
-            self._sampled_batches = replicas
-            totals["trained"] = (get_int(data, "tokens") or 0) / self.batch_tokens
-            totals["planned"] = (get_int(data, "planned_tokens") or 0) / self.batch_tokens
-
-
-def _after(commits: Commits, step: int) -> range:
-    """Returns those of the sync steps that follow `step`."""
-    return range(max(commits.first, step + 1), commits.last + 1)
-
-
-def _training_steps(commits: Commits, first: int) -> int:
-    """Returns the training steps from the sync step `first` on. The last interval of a training may be shorter."""
-    interval = max(1, commits.lost)
-    steps = len(commits) * interval
-    if commits.train and interval > 1 and commits.train[1] >= commits.train[0]:
-        steps = min(steps, commits.train[1] - commits.train[0] + interval)
-    return max(0, steps - (first - commits.first) * interval)
+        if lacks_one_step and self.titan_count is None:
+            self._planned.add_missing_step(first)
+            self._trained.add_missing_step(first)

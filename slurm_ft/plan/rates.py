@@ -18,8 +18,9 @@ from slurm_ft.node_records.outlier import FailureSample, find_outlier
 from slurm_ft.node_records.summary import Summary
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import LEFT_OUT, Incident
-from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
+from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.nodes import user_name
+from slurm_ft.observe.sessions import SessionLedger
 from slurm_ft.observe.text import plural
 from slurm_ft.plan.simulate import RecoveryTimes, SimulatedCause
 from slurm_ft.run_folder.paths import RunPaths

@@ -1,0 +1,201 @@
+"""Cuts the replicas' time into segments, each of which knows how much of its work was kept. goodput.py adds them up."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import accumulate
+from operator import attrgetter
+from typing import Literal, NamedTuple
+
+from slurm_ft.observe.incidents import Vote
+from slurm_ft.observe.sessions import Attempt, SessionLedger
+
+Basis = Literal["commits", "progress", "time"]
+"""What a run is measured by: torchft's votes, the reported training steps, or only the times of its attempts."""
+
+
+class Window(NamedTuple):
+    """The measured part of a session, as Unix times."""
+
+    start: float
+    end: float
+
+
+class Segment(NamedTuple):
+    """An interval of one replica's training. Synchronized replicas have mostly equal segments, which are counted.
+
+    Attributes:
+        fresh: The fraction of the work that was neither lost nor repeated.
+        units: The number of training steps in the interval, or 0 if unknown.
+        waited: Seconds of waiting already measured within a batch of commits.
+        weight: Its weight in the median step time. 0 for the start of an attempt, which may include compilation.
+        has_failed: Whether it includes a failed vote.
+        is_batch: Whether it has several commits of one quorum, and so may last for days.
+    """
+
+    start: float
+    end: float
+    fresh: float
+    units: float = 0.0
+    waited: float = 0.0
+    weight: int = 1
+    has_failed: bool = False
+    is_batch: bool = False
+
+    @property
+    def seconds(self) -> float:
+        return self.end - self.start
+
+
+_TimedVote = tuple[float, Vote, bool, bool]
+"""A vote as one replica has seen it: when its work began, the vote, whether the replica was left out of it, and whether
+it is the attempt's first. It is a plain tuple for speed."""
+
+
+class SegmentCounter:
+    """Counts the segments of a run in `segments`. Those of one replica never overlap, and lie within a window.
+
+    `undone` has, for each vote, how many of its last sync steps were rolled back.
+    """
+
+    def __init__(self, basis: Basis, undone: Counter[Vote]) -> None:
+        self.segments = Counter[Segment]()
+        self._basis = basis
+        self._undone = undone
+        self._highest_steps: dict[int, int] = {}  # each replica's highest training step so far
+
+    def add_session(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+        """Adds the segments of the run's next job. `is_live` says that the job is still running."""
+        if self._basis == "commits":
+            self._add_with_commits(session, window, is_live)
+        else:
+            self._add_without_commits(session, window, is_live)
+
+    def _add_with_commits(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+        shared = Counter[_TimedVote]()  # what replicas share is cut only once, which speeds up long runs
+        covered_until: dict[int, float] = {}  # by replica
+        for _, attempt in sorted(session.attempts.items()):
+            up_since = attempt.up_since(uses_torchft=True)
+            if up_since is None:
+                continue
+            start = max(up_since, covered_until.get(attempt.replica, window.start))
+            votes = sorted(attempt.final_votes, key=attrgetter("commits.ended"))
+            ends = (vote.commits.ended for vote in votes)
+            *starts, last_end = accumulate(ends, max, initial=start)  # each vote's work begins where the last has ended
+            shared.update(
+                (at, vote, vote in attempt.left_out, vote is votes[0]) for at, vote in zip(starts, votes, strict=True)
+            )
+
+            end = _end(attempt, session)
+            is_kept = attempt.succeeded or (is_live and attempt.end is None)
+            interval = max((vote.commits.lost or 1 for vote in votes[-2:]), default=0)
+            after_last_vote = Segment(last_end, end, float(is_kept), interval, weight=0)
+            if clipped := _clip(after_last_vote, window.start, window.end):
+                self.segments[clipped] += 1
+            covered_until[attempt.replica] = max(last_end, end)
+
+        for (start, vote, is_left_out, is_first), count in shared.items():
+            for segment in _of_vote(start, vote, self._undone[vote], is_left_out, is_first):
+                if clipped := _clip(segment, start, window.end):
+                    self.segments[clipped] += count
+
+    def _add_without_commits(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+        covered_until: dict[int, float] = {}  # by replica
+        for _, attempt in sorted(session.attempts.items()):
+            if self._basis == "progress":
+                candidates = self._cut_at_samples(attempt, session)
+            else:
+                candidates = _from_time(attempt, session, is_running=is_live and attempt.end is None)
+            for segment in candidates:
+                if clipped := _clip(segment, covered_until.get(attempt.replica, window.start), window.end):
+                    self.segments[clipped] += 1
+                    covered_until[attempt.replica] = clipped.end
+
+    def _cut_at_samples(self, attempt: Attempt, session: SessionLedger) -> list[Segment]:
+        """Returns the segments between an attempt's progress samples, and advances its replica's highest step."""
+        if attempt.first is None:
+            return []
+        segments = []
+        at = attempt.first
+        last_step = None
+        for t, step in sorted(attempt.samples):
+            highest = self._highest_steps.get(attempt.replica, -1)
+            if last_step is not None and step < last_step:
+                # The script has begun another training, which repeats nothing.
+                last_step = 0
+                highest = 0
+            segments.append(_between_samples(at, t, last_step, step, highest))
+            at = max(at, t)
+            last_step = step
+            self._highest_steps[attempt.replica] = max(highest, step)
+        return [*segments, Segment(at, _end(attempt, session), fresh=0.0)]
+
+
+def _between_samples(start: float, end: float, last_step: int | None, step: int, highest: int) -> Segment:
+    """Returns the segment that leads from `last_step` to `step`. The steps up to `highest` are repeated work."""
+    before = highest if last_step is None else last_step
+    gained = step - before
+    if gained <= 0:
+        return Segment(start, end, fresh=0.0)
+    new_steps = max(0, step - max(before, highest))
+    units = 0.0 if last_step is None else float(gained)
+    return Segment(start, end, new_steps / gained, units)
+
+
+def _of_vote(start: float, vote: Vote, undone: int, is_left_out: bool, is_first: bool) -> Iterator[Segment]:
+    """Yields the segments of a vote's first sync step and of its later ones. The last `undone` were rolled back."""
+    commits = vote.commits
+    interval = max(1, commits.lost)
+    is_kept = commits.committed and undone < len(commits) and not is_left_out
+    yield Segment(
+        start,
+        commits.began,
+        fresh=float(is_kept),
+        units=interval,
+        weight=0 if is_first else interval,
+        has_failed=vote.again or not commits.committed,
+    )
+    later = len(commits) - 1
+    if later:
+        yield Segment(
+            commits.began,
+            commits.ended,
+            fresh=max(0.0, 1 - undone / later),
+            units=later * interval,
+            waited=commits.waited,
+            weight=later * interval,
+            is_batch=later > 1,
+        )
+
+
+def _from_time(attempt: Attempt, session: SessionLedger, is_running: bool) -> list[Segment]:
+    """Returns the segments of an attempt that reports no steps. A failed one counts up to its last checkpoint."""
+    started = first_activity(attempt, "time")
+    assert started is not None
+    end = _end(attempt, session)
+    awaits_resume = attempt.jit_step is not None and not attempt.is_continued
+    if attempt.succeeded or attempt.moved or is_running or awaits_resume:
+        return [Segment(started, end, fresh=1.0)]
+    saved_at = min(max(started, attempt.checkpointed_at or started), end)
+    return [Segment(started, saved_at, fresh=1.0), Segment(saved_at, end, fresh=0.0)]
+
+
+def _clip(segment: Segment, start: float, end: float) -> Segment | None:
+    """Returns the part of a segment between `start` and `end`, or None if it is empty."""
+    start = max(segment.start, start)
+    end = min(segment.end, end)
+    if end <= start:
+        return None
+    if start == segment.start and end == segment.end:
+        return segment
+    return segment._replace(start=start, end=end)
+
+
+def first_activity(attempt: Attempt, basis: Basis) -> float | None:
+    """Returns the time of the attempt's first progress, or its start if the program reports no progress."""
+    return attempt.started if basis == "time" and attempt.first is None else attempt.first
+
+
+def _end(attempt: Attempt, session: SessionLedger) -> float:
+    return session.last if attempt.end is None else attempt.end

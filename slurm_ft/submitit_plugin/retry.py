@@ -34,9 +34,8 @@ from slurm_ft.core import known_errors
 from slurm_ft.submitit_plugin import replaced_files
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import trigger
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import progress, restoring
 from slurm_ft.train.runtime.guards import checkpoint_guard
-from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.util import private
 
@@ -132,7 +131,7 @@ class Retry:
 
     def _before_stop(self) -> None:
         """Returns when this task has called the method, or need not."""
-        if protection.restores_state() or self._has_private_state() or not self._wait_for_turn():
+        if restoring.restores_state() or self._has_private_state() or not self._wait_for_turn():
             return
         if not self._has_lost_peer:
             signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)

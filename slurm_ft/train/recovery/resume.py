@@ -22,8 +22,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, SETTLED, SNAPSHOT, Candidate, describe
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.verification import Verification
-from slurm_ft.train.runtime import progress, refusal
-from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime import progress, refusal, restoring
 from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.world import phase
 from slurm_ft.util.debug_log import debug
@@ -259,7 +258,7 @@ class Recovery:
         if resumed is None:
             return
         phase.note_start()
-        protection.note_resume()
+        restoring.note_resume()
         if os.environ.get("RANK", "0") == "0" and not doubt:
             print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)
         if lacking:

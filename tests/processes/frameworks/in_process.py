@@ -14,7 +14,11 @@ pytest.importorskip("lightning")
 
 from slurm_ft.train import notices  # noqa: E402
 from slurm_ft.train.recovery import saver, trigger  # noqa: E402
-from slurm_ft.train.runtime import automatic, progress  # noqa: E402
+from slurm_ft.train.runtime import (  # noqa: E402
+    automatic,
+    progress,
+    restoring,
+)
 from slurm_ft.train.runtime.monitors import protection  # noqa: E402
 from slurm_ft.train.single_replica.adapters import lightning as lightning_adapter  # noqa: E402
 from slurm_ft.train.single_replica.adapters import protector  # noqa: E402
@@ -52,6 +56,7 @@ class Script:
         self.steps = []
         self.monkeypatch.setattr(saver, "_saver", None)
         self.monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+        self.monkeypatch.setattr(restoring, "_record", restoring.Record())
         self.monkeypatch.setattr(progress.step_completed, "subscribers", (protection._reporter.on_step,))
         self.attempts += 1
         self.monkeypatch.setenv("SLURM_FT_ATTEMPT", str(self.attempts))

@@ -15,7 +15,7 @@ import torch
 from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train import keep, notices
 from slurm_ft.train.recovery import last_save
-from slurm_ft.train.runtime import automatic, managers, progress, refusal
+from slurm_ft.train.runtime import automatic, managers, progress, refusal, restoring
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.single_replica.state.epochs import Epochs
@@ -45,6 +45,7 @@ def attempt(monkeypatch, tmp_path):
     def run(ends_before=lambda batch: False, ends_after=lambda batch: False, wrap=iter, evaluate=int):
         monkeypatch.setenv("SLURM_FT_ATTEMPT", str(next(attempts)))
         monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+        monkeypatch.setattr(restoring, "_record", restoring.Record())
         monkeypatch.setattr(sigterm, "received", False)
         torch.manual_seed(0)
         model = torch.nn.Linear(1, 1)
@@ -230,6 +231,7 @@ def test_training_that_last_save_gives_an_earlier_ones_checkpoint_is_stopped(mon
 def test_own_checkpoints_are_protection_only_if_the_script_loads_them(monkeypatch, newer_than, counts):
     monkeypatch.setattr(last_save, "offered_step", None)
     monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+    monkeypatch.setattr(restoring, "_record", restoring.Record())
     protection.update(resumes=True)  # as `on_save` does
     one_step("loop", newer_than, after=protection._reporter.on_step)
     assert protection._reporter._sent["states"][0]["resumes"] == counts
@@ -240,6 +242,7 @@ def test_own_checkpoints_are_protection_only_if_the_script_loads_them(monkeypatc
 @pytest.mark.parametrize(("restores_at", "counts"), [(0, True), (1, True), (None, False)])
 def test_kept_state_is_protection_only_if_the_script_restores_it(monkeypatch, store, restores_at, counts):
     monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+    monkeypatch.setattr(restoring, "_record", restoring.Record())
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with contextlib.closing(keep(model, optimizer, name="loop")) as kept:

@@ -38,7 +38,7 @@ class Job:
         self.submitted = JobPaths(folder, job_id="7").submitted_pickle
         DelayedSubmission(str, "submitted").dump(self.submitted)
         monkeypatch.setenv("SLURM_FT_RUN", str(folder / "run"))
-        monkeypatch.setattr(retry.protection, "_reporter", retry.protection.Reporter())  # without earlier trainings
+        monkeypatch.setattr(retry.restoring, "_record", retry.restoring.Record())  # without earlier trainings
         monkeypatch.setattr(retry, "TURN", 0.0)
         monkeypatch.setattr(retry, "INTERRUPT_TIMEOUT", 0.0)
         self.warnings = {}

@@ -15,8 +15,7 @@ from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.resume import Recovery, Store
-from slurm_ft.train.runtime import progress, refusal
-from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime import progress, refusal, restoring
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.single_replica import claiming
 from slurm_ft.train.single_replica.journal import SavedCheckpoint
@@ -68,7 +67,7 @@ class FakeRun:
         monkeypatch.setattr(refusal, "refuse", refuse)
         monkeypatch.setattr(progress, "report_phase", lambda name, **fields: self.phases.append(name))
         monkeypatch.setattr(progress, "report_load", lambda source, step: self.phases.append("restore"))
-        monkeypatch.setattr(protection, "note_resume", lambda: None)
+        monkeypatch.setattr(restoring, "note_resume", lambda: None)
         monkeypatch.setattr(phase, "note_start", lambda: None)
 
     @property

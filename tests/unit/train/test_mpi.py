@@ -16,7 +16,7 @@ from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import automatic, progress, refusal
 from slurm_ft.train.runtime.guards import mpi
-from slurm_ft.train.runtime.monitors.protection import WARM_UP_STEPS
+from slurm_ft.train.runtime.monitors.warm_up import WARM_UP_STEPS
 from slurm_ft.train.runtime.stopping import ending
 
 

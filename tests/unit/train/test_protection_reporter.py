@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.monitors import protection, warm_up
 
 
 @pytest.fixture
@@ -16,8 +16,8 @@ def rank(monkeypatch):
     clock = SimpleNamespace(now=0.0)
     channel = SimpleNamespace(send=lambda kind, **fields: sent.append(fields))
     monkeypatch.setattr(progress, "channel", lambda: channel)
-    monkeypatch.setattr(protection, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(protection, "sys", SimpleNamespace(modules={}))  # other tests import torchft
+    monkeypatch.setattr(warm_up, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(warm_up, "sys", SimpleNamespace(modules={}))  # other tests import torchft
     steps = itertools.count(1)
 
     def step(count, seconds=0.0):
@@ -30,12 +30,12 @@ def rank(monkeypatch):
 
 
 def test_front_end_after_a_warm_up_is_not_preceded_by_a_verdict(rank):
-    assert rank.step(protection.WARM_UP_STEPS) == [(False, False)]
+    assert rank.step(warm_up.WARM_UP_STEPS) == [(False, False)]
     rank.reporter.update("kept", jit=True)
     assert rank.step(100) == [(False, False), (True, False), (True, True)]
 
 
-@pytest.mark.parametrize(("steps", "seconds"), [(protection.WARM_UP_STEPS + 2, 0.0), (9, 30.0)])
+@pytest.mark.parametrize(("steps", "seconds"), [(warm_up.WARM_UP_STEPS + 2, 0.0), (9, 30.0)])
 def test_warm_up_ends(rank, steps, seconds):
     assert rank.step(steps - 1, seconds)[-1] == (False, False)
     assert rank.step(1, seconds)[-1] == (False, True)

@@ -23,7 +23,8 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import automatic, progress, refusal
 from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
-from slurm_ft.train.runtime.monitors.protection import WARM_UP_STEPS, is_called_by, world_size
+from slurm_ft.train.runtime.monitors.warm_up import WARM_UP_STEPS
+from slurm_ft.train.runtime.program import is_called_by, world_size
 from slurm_ft.train.runtime.stopping import ending
 
 PROBES = ("lightning.fabric.plugins.environments.mpi", "lightning_fabric.plugins.environments.mpi")

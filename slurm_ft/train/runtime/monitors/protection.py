@@ -7,28 +7,22 @@ a training is being set up never shows. Like hooks.py, this module needs only th
 from __future__ import annotations
 
 import contextlib
-import math
 import os
-import sys
-import time
-import traceback
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 from slurm_ft import env
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import progress, restoring
 from slurm_ft.train.runtime.monitors import own_saves
+from slurm_ft.train.runtime.monitors.warm_up import WarmUp
+from slurm_ft.train.runtime.program import is_called_by, world_size
 
 if TYPE_CHECKING:
+    from typing import Unpack
+
     from slurm_ft.wire import rank_packets
 
-SETTLING_STEPS = 3
-"""Front ends check their hooks in the first two steps, and a script may register its callback after the first."""
-WARM_UP_STEPS = 50
-"""Optimizer steps that a program can take before it creates its front end, such as a torchft Manager."""
-WARM_UP_SECONDS = 120.0
-"""Limits that warm-up if steps are slow. It counts from SETTLING_STEPS on, and so excludes compilation."""
 TUNERS = ("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")
 """Their trials precede the training."""
 
@@ -79,117 +73,137 @@ class Protection(NamedTuple):
     folder: str = ""
 
 
-class Reporter:
-    """Counts the training steps of this process, and sends its description when that has changed."""
+class Fields(TypedDict, total=False):
+    """Some of the fields of `Protection`, as a front end sets them."""
+
+    jit: bool
+    live: bool
+    snapshots: bool
+    snapshot_steps: int
+    snapshot_seconds: int
+    one_copy: bool
+    skips_restore: bool
+    peers: bool
+    min_replicas: int
+    local_steps: bool
+    resumes: bool
+    own_checkpoints: bool
+    own_interval: str
+    unverified: bool
+    mismatch: str
+    pattern: str
+    reason: str
+    remedy: str
+    folder: str
+
+
+class Description:
+    """What is known about the protection of this process's training states."""
 
     def __init__(self) -> None:
-        self._common: dict[str, Any] = {}
-        self._states: dict[Hashable, dict[str, Any]] = {}
-        self._sent: rank_packets.Protection | None = None
-        self._is_current = False  # whether the agent has the final description, so that steps need no counting
-        self.restores_state = False
-        """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
-        checkpoints."""
-        self.has_resumed = False
-        self._save: own_saves.OwnSave | None = None  # the first of its kind
-        self._restart_count()
-
-    def _restart_count(self) -> None:
-        self._reported_steps = 0
-        self._first_step: int | None = None  # as the observer counts
-        self._completed_updates = 0
-        self._warm_up_ends = math.inf
-        self._settled = False  # whether so many steps have passed that no front end is expected to appear
+        self.common: Fields = {}
+        self._by_owner: dict[Hashable, Fields] = {}
+        self._own_save: own_saves.OwnSave | None = None  # describes a script without a front end
 
     @property
     def has_front_end(self) -> bool:
         """Whether anything, such as a Manager or an adapter, has described its protection."""
-        return bool(self._common or self._states)
+        return bool(self.common or self._by_owner)
 
-    def update(self, owner: Hashable = None, **fields: Any) -> None:
-        """Sets fields of `Protection` for the state that `owner` keeps, or without an owner for the whole process."""
-        if not self.has_front_end:  # any steps so far were a warm-up, or another training
-            self._restart_count()
-        known = self._common if owner is None else self._states.setdefault(owner, {})
-        known.update(fields)
-        is_adapter = owner is not None and bool(fields.get("resumes"))
-        if is_adapter or fields.get("peers"):
-            self.restores_state = True
+    def update(self, owner: Hashable, fields: Fields) -> None:
+        """Sets fields for the state that `owner` keeps, or for all states if `owner` is None."""
+        if owner is None:
+            self.common.update(fields)
+        else:
+            self._by_owner.setdefault(owner, {}).update(fields)
+
+    def remove(self, owner: Hashable) -> bool:
+        """Forgets the state that `owner` keeps. Returns whether there was one."""
+        return self._by_owner.pop(owner, None) is not None
+
+    def add_own_save(self, save: own_saves.OwnSave) -> bool:
+        """Keeps the script's first checkpoint, or its first with an optimizer. Returns whether this is the one."""
+        if self.has_front_end:
+            return False
+        known = self._own_save
+        is_news = known is None or (save.has_optimizer and not known.has_optimizer)
+        if is_news:
+            self._own_save = save
+        return is_news
+
+    def states(self) -> list[Protection]:
+        """Returns the protection of each training state. A process without owners has one state."""
+        common = Protection(**self.common)
+        if self._by_owner:
+            return [common._replace(**own) for own in self._by_owner.values()]
+        if self.common or self._own_save is None:
+            return [common]
+        return [Protection(pattern=self._own_save.pattern)]
+
+
+class Reporter:
+    """Sends the description to the agent at a training step, if it has changed."""
+
+    def __init__(self) -> None:
+        self.description = Description()
+        self._warm_up = WarmUp()
+        self._sent: rank_packets.Protection | None = None
+        self._is_current = False  # whether the agent has the final description, so that steps need no counting
+
+    def update(self, owner: Hashable = None, **fields: Unpack[Fields]) -> None:
+        """Changes the description. The next training step sends it."""
+        if not self.description.has_front_end:  # any steps so far were a warm-up, or another training
+            self._warm_up = WarmUp()
+        self.description.update(owner, fields)
         self._is_current = False
 
     def withdraw(self, owner: Hashable) -> None:
-        """Forgets a state whose training has ended."""
-        if self._states.pop(owner, None) is not None:
-            self._restart_count()
+        """Removes a state from the description. Later steps belong to another training."""
+        if self.description.remove(owner):
+            self._warm_up = WarmUp()
             self._is_current = False
 
     def on_save(self, save: own_saves.OwnSave) -> None:
-        """Records a checkpoint that the script has written by itself, if it is the first of its kind."""
-        if self.has_front_end:
-            return
-        is_news = self._save is None or (save.has_optimizer and not self._save.has_optimizer)
-        if is_news:
-            self._save = save
+        """Handles a checkpoint that the script has written by itself."""
+        if self.description.add_own_save(save):
             self._is_current = False
 
     def on_step(self) -> None:
-        """Counts a training step that the program has reported or committed."""
-        if not self._is_current:
-            self._reported_steps += 1
-            self._report()
-
-    def before_update(self, optimizer: Any, step: int) -> None:
-        """Counts the optimizer steps, except those of a tuner's trials."""
+        """Handles a training step that the program has reported or committed."""
         if self._is_current:
             return
-        if not self.has_front_end and is_called_by(TUNERS):
+        self._warm_up.count_reported_step(self.description.has_front_end)
+        self._report()
+
+    def before_update(self, optimizer: Any, step: int) -> None:
+        """Handles an optimizer step, unless it belongs to a tuner's trials."""
+        if self._is_current:
             return
-        if not self._first_step:
-            self._first_step = step
-        self._completed_updates = step - self._first_step
+        has_front_end = self.description.has_front_end
+        if not has_front_end and is_called_by(TUNERS):
+            return
+        self._warm_up.count_update(step, has_front_end)
         self._report()
 
     def _report(self) -> None:
         """Sends the description, if it is due and has changed."""
-        steps = max(self._reported_steps, self._completed_updates)
-        if not self._settled:
-            self._settled = self._has_settled(steps)
         channel = progress.channel()
-        if channel is None or not self._is_due(steps):
+        if channel is None or not self._is_due():
             return
-        states = [_located(state)._asdict() for state in self._describe_states()]
-        fields: rank_packets.Protection = {"states": states, "world": world_size(), "settled": self._settled}
-        if fields != self._sent:
-            self._sent = fields
-            channel.send("protection", **fields)
-        self._is_current = self._settled
+        packet: rank_packets.Protection = {
+            "states": [_located(state)._asdict() for state in self.description.states()],
+            "world": world_size(),
+            "settled": self._warm_up.has_settled,
+        }
+        if packet != self._sent:
+            self._sent = packet
+            channel.send("protection", **packet)
+        self._is_current = self._warm_up.has_settled
 
-    def _has_settled(self, steps: int) -> bool:
-        if steps < SETTLING_STEPS:
-            return False
-        if self.has_front_end or self._reported_steps >= SETTLING_STEPS:
-            return True
-        return self._is_warm(steps)
-
-    def _is_due(self, steps: int) -> bool:
-        if self.has_front_end:
-            return steps > 0
-        may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
-        return self._settled or not may_be_warming_up
-
-    def _describe_states(self) -> list[Protection]:
-        """Returns the protection of each training state. A process without owners has one state."""
-        if self._states:
-            return [Protection(**{**self._common, **own}) for own in self._states.values()]
-        if self._common or self._save is None:
-            return [Protection(**self._common)]
-        return [Protection(pattern=self._save.pattern)]
-
-    def _is_warm(self, steps: int) -> bool:
-        """Returns whether the time for a warm-up is over. The first call starts its clock."""
-        now = time.monotonic()
-        self._warm_up_ends = min(self._warm_up_ends, now + WARM_UP_SECONDS)
-        return steps > WARM_UP_STEPS or now > self._warm_up_ends
+    def _is_due(self) -> bool:
+        if self.description.has_front_end:
+            return self._warm_up.steps > 0
+        return not self._warm_up.may_precede_front_end
 
 
 def _located(state: Protection) -> Protection:
@@ -200,50 +214,25 @@ def _located(state: Protection) -> Protection:
     return state._replace(folder="")
 
 
-def is_called_by(modules: tuple[str, ...]) -> bool:
-    """Returns whether a module whose name starts with one of these is on the stack."""
-    return any(str(frame.f_globals.get("__name__")).startswith(modules) for frame, _ in traceback.walk_stack(None))
-
-
-def world_size() -> int:
-    """Returns the size of the default process group, or 1 if there is none."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is None or not distributed.is_available():
-        return 1
-    return int(distributed.get_world_size()) if distributed.is_initialized() else 1
-
-
 _reporter = Reporter()
 progress.step_completed.subscribe(_reporter.on_step)  # also in a rank without hooks
 
 
-def update(owner: Hashable = None, **fields: Any) -> None:
-    """See `Reporter.update`."""
+def update(owner: Hashable = None, **fields: Unpack[Fields]) -> None:
+    """Sets fields of `Protection` for the state that `owner` keeps, or without an owner for the whole process."""
+    is_adapter = owner is not None and bool(fields.get("resumes"))
+    if is_adapter or fields.get("peers"):
+        restoring.note_restorer()
     _reporter.update(owner, **fields)
 
 
 def withdraw(owner: Hashable) -> None:
-    """See `Reporter.withdraw`."""
+    """Forgets a state whose training has ended."""
     _reporter.withdraw(owner)
-
-
-def note_resume() -> None:
-    """Records that slurm-ft has restored a state in this process."""
-    _reporter.has_resumed = True
-
-
-def has_resumed() -> bool:
-    """Returns whether slurm-ft has restored a state in this process."""
-    return _reporter.has_resumed
-
-
-def restores_state() -> bool:
-    """See `Reporter.restores_state`."""
-    return _reporter.restores_state
 
 
 def watch() -> None:
     """Also counts the training steps that the program does not report."""
     if os.environ.get("RANK") == "0":
-        own_saves.SaveWatcher(_reporter.on_save, is_wanted=lambda: not _reporter.has_front_end).watch()
+        own_saves.SaveWatcher(_reporter.on_save, is_wanted=lambda: not _reporter.description.has_front_end).watch()
     observer.before_update.subscribe(_reporter.before_update)

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
-from slurm_ft.train.runtime.monitors.protection import world_size
+from slurm_ft.train.runtime.program import world_size
 from slurm_ft.util.debug_log import debug
 
 if TYPE_CHECKING:

@@ -61,7 +61,7 @@ class SnapshotStatement:
 
     def announce(self) -> None:
         reason, remedy = self._end or self._one_copy() or ("", "")
-        fields = {
+        fields: dict[str, Any] = {
             "snapshots": self._end is None,
             # While copies fail, a failure during a snapshot falls back to the last one that is on two nodes.
             "snapshot_steps": 0 if self._copy_error else self._every or 0,

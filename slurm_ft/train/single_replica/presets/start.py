@@ -19,8 +19,8 @@ from slurm_ft import env
 from slurm_ft.core.preset import OWN_ARGS, REHEARSAL, Preset, find_checkpoint
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import exits, observer
-from slurm_ft.train.runtime import progress, refusal
-from slurm_ft.train.runtime.monitors import own_saves, protection
+from slurm_ft.train.runtime import progress, refusal, restoring
+from slurm_ft.train.runtime.monitors import own_saves
 from slurm_ft.train.runtime.stopping.ending import succeeded
 from slurm_ft.train.single_replica.presets import arguments, ending, files, resume
 from slurm_ft.train.single_replica.presets.activity import PauseActivity
@@ -64,7 +64,7 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
             refresh_names(journal.files(checkpoint))
         added = arguments.resume_args(preset, checkpoint.path, checkpoint.values)
         edited = arguments.merge(preset, given, added)
-        protection.note_resume()  # the watcher verifies it
+        restoring.note_resume()  # the watcher verifies it
         shown = shlex.join(word for word in added if word != OWN_ARGS)
         progress.send("resume_arguments", text=shown)
         how = f", with {shown}" if shown else ""

@@ -7,7 +7,7 @@ import pytest
 
 from slurm_ft.core.preset import find_checkpoint
 from slurm_ft.core.protection import Setup, StateDescription, assess
-from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime import progress, refusal, restoring
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.single_replica.presets import resume
 from slurm_ft.train.single_replica.presets.journal import Journal, ProcessStart
@@ -82,9 +82,11 @@ def outside_a_rank(monkeypatch):
     monkeypatch.setattr(refusal, "refuse", refuse)
     monkeypatch.setattr(progress, "latest", {})
     monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+    monkeypatch.setattr(restoring, "_record", restoring.Record())
 
 
 def statement():
     """Rank 1 knows nothing of the checkpoints."""
     known = {"resumes": True, "own_checkpoints": True}
-    return assess([StateDescription(**known | protection._reporter._common), StateDescription(**known)], Setup(ranks=2))
+    of_rank_0 = known | protection._reporter.description.common
+    return assess([StateDescription(**of_rank_0), StateDescription(**known)], Setup(ranks=2))

@@ -57,30 +57,52 @@ def look_at_threads() -> tuple[bool, float]:
     The total grows only through Python threads that have moved to another call since then.
     """
     frames = innermost_frames()
-    still = {thread for thread, frame in frames.items() if _was_seen(frame)}
-    main = still & {threading.main_thread().ident}
-    # On a GPU, the main thread leaves the backward pass and its collectives to another.
-    is_in_backward = any("/torch/autograd/" in frames[thread].f_code.co_filename for thread in main)
-    waits = any(_is_collective(frames[thread]) for thread in (still if is_in_backward else main))
+    still = set()  # the threads that are in the same call as at the last look
+    for thread in frames:  # a variable for the frame would outlive `clear`
+        if frames[thread].f_trace is _mark:
+            still.add(thread)
+        _set_mark(frames[thread])
+    waits = _waits_in_collective(frames, still)
     frames.clear()  # it refers to this call, and that cycle would keep the other threads' tensors alive
-    for other in set(threading.enumerate()) - {threading.current_thread()}:
-        # After a fork, the main thread's `native_id` can still be that of the parent.
-        native_id = os.getpid() if other is threading.main_thread() else other.native_id
-        if native_id and other.ident not in still:
-            clock = ~native_id << 3 | 6  # Linux's encoding; pthread_getcpuclockid() can crash if a thread ends
-            with contextlib.suppress(OSError):
-                _cpu_seconds[clock] = time.clock_gettime(clock)
+    _read_cpu_clocks(skipped=still)
     return waits, sum(_cpu_seconds.values())
 
 
-def _was_seen(frame: FrameType) -> bool:
-    """Marks a call, and returns whether it had the mark.
+def _waits_in_collective(frames: dict[int, FrameType], still: set[int]) -> bool:
+    """Returns whether the main thread is among the `still` ones, and waits for a collective."""
+    main = threading.main_thread().ident
+    if main is None or main not in still:
+        return False
+    is_in_backward = "/torch/autograd/" in frames[main].f_code.co_filename
+    if is_in_backward:  # on a GPU, the main thread leaves the backward pass and its collectives to another
+        return any(_is_collective(frames[thread]) for thread in still)
+    return _is_collective(frames[main])
+
+
+def _read_cpu_clocks(skipped: set[int]) -> None:
+    """Updates `_cpu_seconds` for all Python threads, except the current and the `skipped` ones."""
+    for thread in set(threading.enumerate()) - {threading.current_thread()}:
+        # After a fork, the main thread's `native_id` can still be that of the parent.
+        native_id = os.getpid() if thread is threading.main_thread() else thread.native_id
+        if not native_id or thread.ident in skipped:
+            continue
+        clock = _cpu_clock(native_id)
+        with contextlib.suppress(OSError):
+            _cpu_seconds[clock] = time.clock_gettime(clock)
+
+
+def _cpu_clock(native_id: int) -> int:
+    """Returns the ID of a thread's CPU clock, as Linux encodes it. pthread_getcpuclockid() can crash if it ends."""
+    return (~native_id << 3) | 6
+
+
+def _set_mark(frame: FrameType) -> None:
+    """Marks a call, so that the next look recognizes it.
 
     A reference to the frame would keep its tensors alive, and the next call in a loop gets the same `id`.
     """
-    was_seen = frame.f_trace is _mark
-    frame.f_trace = frame.f_trace or _mark  # a debugger's function stays
-    return was_seen
+    if not frame.f_trace:  # a debugger's function stays
+        frame.f_trace = _mark
 
 
 def _mark(*event: object) -> None:

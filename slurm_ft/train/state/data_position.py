@@ -10,7 +10,7 @@ import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
 
@@ -26,6 +26,24 @@ REREAD_SECONDS = 10.0
 """Workers have their own RNGs, which only reading the epoch again can restore. It is done if it takes no longer."""
 
 
+class _EpochStart(TypedDict, total=False):
+    """What determines the order of an epoch. It is stored, and empty before the first epoch."""
+
+    rng: State
+    generators: list[torch.Tensor]
+    seeds: Sequence[Any]  # a stored state may lack it
+    epochs: list[int | None]  # of accelerate's loaders
+    workers: list[bool]  # whether each loader had persistent workers running
+
+
+class _Mark(TypedDict, total=False):
+    """The position before one fetch. It is stored."""
+
+    fetched: int
+    rng: State
+    loaders: Any  # their packed states, if all have one and the epoch has begun
+
+
 class DataPosition:
     """A rank's position in its data: the `epoch`, and how many batches it has `fetched` in that epoch."""
 
@@ -35,10 +53,10 @@ class DataPosition:
         self.restored: State = {}
         """The loaded position, until `rewind` has taken the loaders there."""
         self._loaders: Sequence[Any] = ()
-        self._start: State = {}
-        self._marks: list[State] = []  # before each of the last two fetches, because a loader may be one batch ahead
-        self._digest = _digest(None)
-        self._expected: int | None = None
+        self._start: _EpochStart = {}
+        self._marks: list[_Mark] = []  # before each of the last two fetches, because a loader may be one batch ahead
+        self._digest = _digest(None)  # of the last batch
+        self._expected: int | None = None  # the digest of the batch that follows a `rewind`
 
     def state_dict(self) -> State:
         if self.restored or not self._start:
@@ -70,7 +88,7 @@ class DataPosition:
 
     def fetch(self, next_batch: Callable[[], Any]) -> Any:
         """Returns `next_batch()`, and records it."""
-        mark: State = {"fetched": self.fetched, "rng": random_states()}
+        mark: _Mark = {"fetched": self.fetched, "rng": random_states()}
         if self.fetched and is_stateful(self._loaders):  # copied, because a loader may return objects that it changes
             mark["loaders"] = tensor_bytes.pack(*tensor_bytes.split([each.state_dict() for each in self._loaders]))
         batch = next_batch()
@@ -114,28 +132,7 @@ class DataPosition:
         state = self.restored
         self.restored = {}
         marks = state["marks"]
-
-        def start_as_before() -> Iterator[Any]:
-            _reset_to_epoch_start(loaders, state["start"])
-            return start()
-
-        has_loader_states = "loaders" in marks[0] and len(marks) > ahead
-        if has_loader_states:
-            _reset_to_epoch_start(loaders, state["start"])
-            if "datasets.iterable_dataset" in sys.modules:  # many programs have a `datasets` of their own
-                patch_streaming_restart()
-            with data_loader.fixed_order(loaders, start):
-                for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True):
-                    loader.load_state_dict(saved)
-                iterator = start()
-                repeated = marks[ahead:-1]
-        else:
-            iterator = skip(loaders, start_as_before, marks[0]["fetched"], state["start"]["workers"])
-            repeated = marks[:-1]
-        for mark in repeated:
-            load_random_states(mark["rng"])
-            next(iterator, None)
-        load_random_states(marks[-1]["rng"])
+        iterator = _start_before_last_batch(loaders, start, ahead, state["start"], marks)
         self._loaders = loaders
         self._start = state["start"]
         self._marks = marks[:-1]
@@ -145,7 +142,41 @@ class DataPosition:
         return iterator
 
 
-def _reset_to_epoch_start(loaders: Sequence[Any], start: State) -> None:
+def _start_before_last_batch(
+    loaders: Sequence[Any], start: Callable[[], Iterator[Any]], ahead: int, epoch: _EpochStart, marks: list[_Mark]
+) -> Iterator[Any]:
+    """Returns an iterator at the last of the `marks`. It starts at the first, and repeats the fetches in between."""
+
+    def start_as_before() -> Iterator[Any]:
+        _reset_to_epoch_start(loaders, epoch)
+        return start()
+
+    has_loader_states = "loaders" in marks[0] and len(marks) > ahead
+    if has_loader_states:
+        _reset_to_epoch_start(loaders, epoch)
+        iterator = _start_from_states(loaders, start, marks[0])
+        repeated = marks[ahead:-1]
+    else:
+        iterator = skip(loaders, start_as_before, marks[0]["fetched"], epoch["workers"])
+        repeated = marks[:-1]
+    for mark in repeated:
+        load_random_states(mark["rng"])
+        next(iterator, None)
+    load_random_states(marks[-1]["rng"])
+    return iterator
+
+
+def _start_from_states(loaders: Sequence[Any], start: Callable[[], Iterator[Any]], mark: _Mark) -> Iterator[Any]:
+    """Loads the loaders' own states, and returns `start()`."""
+    if "datasets.iterable_dataset" in sys.modules:  # many programs have a `datasets` of their own
+        patch_streaming_restart()
+    with data_loader.fixed_order(loaders, start):
+        for loader, saved in zip(loaders, tensor_bytes.unpack(mark["loaders"]), strict=True):
+            loader.load_state_dict(saved)
+        return start()
+
+
+def _reset_to_epoch_start(loaders: Sequence[Any], start: _EpochStart) -> None:
     """Restores what `start_epoch` has recorded, so that the loaders shuffle as before."""
     load_random_states(start["rng"])
     data_loader.load_sampler_seeds(loaders, start.get("seeds", ()))

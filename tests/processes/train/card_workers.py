@@ -15,8 +15,9 @@ from logging.handlers import BufferingHandler
 from transport_workers import KEY, OTHER_KEY, big_state, expect, same
 
 from slurm_ft.train import notices
-from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, routes, wire
+from slurm_ft.train.replicas.healing.transport import PeerGone, PeerTransport, routes, wire
 from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses
+from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
 
 FAST = {"hsn0", "hsn1", "hsn2", "hsn3"}
 NEVER = timedelta(hours=1)
@@ -81,8 +82,8 @@ class Nodes:
 
 
 def before_each_chunk(action):
-    take = Fetch._take_chunk
-    Fetch._take_chunk = lambda fetch, connection, *rest: (action(connection), take(fetch, connection, *rest))
+    take = IncomingState.take_chunk
+    IncomingState.take_chunk = lambda state, connection, *rest: (action(connection), take(state, connection, *rest))
 
 
 def at_chunk(number, action):

@@ -22,13 +22,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from slurm_ft.train.replicas.healing.transport import (
-    Fetch,
     PeerGone,
     PeerRefused,
     PeerTransport,
     TransportError,
     fabric,
 )
+from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
@@ -321,8 +321,8 @@ def stale_chunks_are_fetched_again() -> None:
 
 
 def throttle(seconds: float) -> None:
-    take = Fetch._take_chunk
-    Fetch._take_chunk = lambda *arguments: (time.sleep(seconds), take(*arguments))
+    take = IncomingState.take_chunk
+    IncomingState.take_chunk = lambda *arguments: (time.sleep(seconds), take(*arguments))
 
 
 def moving_transfer_outlasts_the_timeout() -> None:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.replicas.collectives import checksum
 from slurm_ft.train.replicas.optimizer.known_loaders import KnownLoaders
+from slurm_ft.train.replicas.optimizer.moments import allocate_moments, moment_dtypes
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
+from slurm_ft.train.replicas.optimizer.partial_states import Rollback, SmallEntries, leaves
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
@@ -30,9 +29,6 @@ from slurm_ft.train.state.shards import (
     parameters_of,
 )
 from slurm_ft.train.state.training_state import TrainingState
-
-MAX_SMALL_VALUES = 1000
-"""An entry of `extra` with more values is too expensive to copy at every step."""
 
 
 class ReplicatedState(TrainingState):
@@ -62,9 +58,9 @@ class ReplicatedState(TrainingState):
         self.ended_total: int | None = None
         self.was_loaded = False
         self._received: State = {}  # the `positions` of the peer that has healed this rank
-        self._small: dict[str, bool] = {}
-        self._rollback: State | None = None
-        self._reserved: list[dict[int, State]] = []
+        self._small_entries = SmallEntries()
+        self._rollback: Rollback | None = None
+        self._reserved: list[dict[int, State]] = []  # see `reserve`
 
     def device(self) -> torch.device:
         return self._device
@@ -207,7 +203,7 @@ class ReplicatedState(TrainingState):
 
     def moments(self) -> list[dict[str, torch.dtype]]:
         """Returns for each optimizer the names and dtypes of the state tensors that have their parameter's shape."""
-        return [_moment_dtypes(optimizer) for optimizer in self.optimizers]
+        return [moment_dtypes(optimizer) for optimizer in self.optimizers]
 
     def reserve(self, moments: Sequence[Mapping[str, torch.dtype]]) -> None:
         """Allocates the optimizers' state if none has stepped yet, so that a peer's state arrives in place.
@@ -218,11 +214,11 @@ class ReplicatedState(TrainingState):
             self._reserved = []
             return
         pairs = zip(self.optimizers, moments, strict=False)
-        self._reserved = [_allocate_moments(optimizer, dtypes) for optimizer, dtypes in pairs]
+        self._reserved = [allocate_moments(optimizer, dtypes) for optimizer, dtypes in pairs]
 
     def digest(self) -> int:
         """Returns a checksum of the parameters and `extra`. It waits for the device."""
-        values = list(_leaves([self.optimized(), self.extra_state()]))
+        values = list(leaves([self.optimized(), self.extra_state()]))
         tensors = [local_shard(value) for value in values if torch.is_tensor(value)]
         sums = [checksum(tensor).to(self._device) for tensor in tensors if _has_checksum(tensor)]
         scalars = [value for value in values if isinstance(value, SCALARS)]
@@ -236,18 +232,7 @@ class ReplicatedState(TrainingState):
 
     def small_state(self) -> State:
         """Returns a copy of the hyperparameters and of the entries of `extra` that hold only a few scalars."""
-        extra = {}
-        for name, part in self.extra.items():
-            is_on_device = isinstance(part, torch.amp.GradScaler)
-            may_be_small = self._small.get(name, not is_on_device)
-            if not may_be_small:
-                continue
-            state = part.state_dict()
-            self._small[name] = _is_small(state)
-            if self._small[name]:
-                extra[name] = copy.deepcopy(state)
-        groups = [{key: v for key, v in group.items() if type(v) in SCALARS} for group in self._groups()]
-        return {"extra": extra, "groups": groups}
+        return self._small_entries.copy(self.extra, self._groups())
 
     def load_partial(self, state: State) -> None:
         """Loads some entries of `extra` and some hyperparameters, in the form that `small_state` returns."""
@@ -261,84 +246,17 @@ class ReplicatedState(TrainingState):
                     group[key] = value
 
     def _mark_rollback(self) -> None:
-        """Remembers schedulers and weight averages after a failed step, because the script may advance them anyway.
-
-        Other entries of `extra` may count batches, so they stay as the script leaves them.
-        """
-        extra = {}
-        for name, part in self.extra.items():
-            state = part.state_dict()
-            if _is_scheduler(part) or _has_float_tensors(state):
-                extra[name] = _copy_to_host(state)
-        scheduled = self._groups() if any(map(_is_scheduler, self.extra.values())) else []
-        groups = [{key: value for key, value in group.items() if key != "params"} for group in scheduled]
-        self._rollback = {"extra": extra, "groups": copy.deepcopy(groups)}
+        """Remembers what the script may advance although the step has failed."""
+        self._rollback = Rollback(self.extra, self._groups())
         self.loss_scale.ignore_next_update()
 
     def roll_back(self, final: bool = True) -> None:
         """Undoes what the script has advanced since a failed step. If not `final`, it may still advance more."""
-        if self._rollback:
-            extra = {name: restore() for name, restore in self._rollback["extra"].items()}
-            self.load_partial(self._rollback | {"extra": extra})
+        if self._rollback is not None:
+            self.load_partial(self._rollback.partial_state())
         if final:
             self._rollback = None
 
 
-def _copy_to_host(state: State) -> Callable[[], State]:
-    """Copies a state to host memory, since the device may have no room. Returns a function that copies it back."""
-    devices = {}
-
-    def to_host(tensor: torch.Tensor) -> torch.Tensor:
-        on_host = tensor.detach().to("cpu", copy=True)
-        devices[on_host] = tensor.device
-        return on_host
-
-    copied = map_tensors(to_host, state)
-    return lambda: map_tensors(lambda tensor: tensor.to(devices[tensor], copy=True), copied)
-
-
-def _moment_dtypes(optimizer: torch.optim.Optimizer) -> dict[str, torch.dtype]:
-    """Returns the names and dtypes of the moments of the first parameter that has a state and is no scalar."""
-    for parameter, state in optimizer.state.items():
-        if torch.is_tensor(parameter) and parameter.ndim and state:
-            shape = parameter.shape
-            return {key: value.dtype for key, value in state.items() if torch.is_tensor(value) and value.shape == shape}
-    return {}
-
-
-def _allocate_moments(optimizer: torch.optim.Optimizer, dtypes: Mapping[str, torch.dtype]) -> dict[int, State]:
-    """Returns uninitialized moments for each trainable parameter, by its number in the optimizer."""
-    moments = {}
-    for number, parameter in enumerate(parameters_of(optimizer)):
-        if parameter.requires_grad:
-            shard = local_shard(parameter)
-            moments[number] = {key: torch.empty_like(shard, dtype=dtype) for key, dtype in dtypes.items()}
-    return moments
-
-
 def _has_checksum(tensor: torch.Tensor) -> bool:
     return type(tensor) is torch.Tensor and tensor.numel() > 0 and not tensor.is_sparse
-
-
-def _is_small(state: State) -> bool:
-    values = list(_leaves(state))
-    return len(values) <= MAX_SMALL_VALUES and all(type(value) in SCALARS for value in values)
-
-
-def _has_float_tensors(state: State) -> bool:
-    return any(torch.is_tensor(value) and value.is_floating_point() for value in _leaves(state))
-
-
-def _is_scheduler(part: Stateful) -> bool:
-    return isinstance(part, LRScheduler) or hasattr(part, "optimizer")
-
-
-def _leaves(value: Any) -> Iterator[Any]:
-    if isinstance(value, Mapping):
-        for item in value.values():
-            yield from _leaves(item)
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from _leaves(item)
-    else:
-        yield value

@@ -20,26 +20,23 @@ from __future__ import annotations
 import concurrent.futures
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.notices import warn
-from slurm_ft.train.patches.torch_internals import has_open_data_loader
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import collectives, launch_order
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
+from slurm_ft.train.replicas.optimizer.data_reports import DataReports
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.rows import Row, check_learning_rate, find_differing, split_by_trust
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
-from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.collectives import replica
-from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
@@ -48,11 +45,6 @@ QUORUM_PATIENCE = 0.25
 CPU_QUORUM_PATIENCE = 0.02
 """Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
 accelerator works off its queue meanwhile, but a CPU idles."""
-NO_DATA_POSITION = (
-    "the training has resumed without a data position, so it may repeat its first batches: use GlobalBatchLoader or "
-    "StreamLoader, or optimizer.steps(total, seed=...) for randomly drawn batches. If the script derives its data from "
-    "the step, pass restores_data=True to ReplicatedOptimizer"
-)
 OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
 
@@ -75,6 +67,42 @@ class _Request:
     is_healed: bool = False
 
 
+@dataclass
+class _History:
+    """What this rank remembers of the earlier steps."""
+
+    committed_in: int | None = None  # the quorum of the last vote, if it succeeded
+    steady_steps: int = 0  # in a row, including the current one
+    commits: int = 0  # since this rank was started or healed
+    writers: list[str] | None = None  # the up-to-date members in the last step, if that was applied
+
+
+class _Overlap:
+    """Decides whether the reduction may start during the backward pass. It counts time in `_History.commits`."""
+
+    def __init__(self) -> None:
+        self.suits_model = False
+        self._paused_until = 0
+
+    def is_allowed(self, commits: int) -> bool:
+        return self.suits_model and commits >= self._paused_until
+
+    def pause(self, commits: int) -> None:
+        self._paused_until = commits + OVERLAP_PAUSE
+
+    def end_pause(self) -> None:
+        self._paused_until = 0
+
+
+@dataclass
+class _Results:
+    """What the last reduction has delivered besides the gradients."""
+
+    rows: list[Row] = field(default_factory=list)  # by member
+    used: list[float] = field(default_factory=list)  # for each parameter, how many members have a gradient
+    metric_parts: list[bytes] = field(default_factory=list)
+
+
 class SyncStep(Step):
     """This rank's side of the protocol."""
 
@@ -89,25 +117,10 @@ class SyncStep(Step):
         self._trust = Trust.VERIFIED
         self._nonfinite_steps = NonFiniteStreak()
         self._summary: State | None = None  # what a joining peer previews
-
-        # The earlier steps
-        self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
-        self._steady_steps = 0
-        self._commits = 0  # since this rank was started or healed
-        self._writers: list[str] | None = None  # the up-to-date members in the last step, if that was applied
-
-        # Reducing during the backward pass
-        self._can_overlap = False  # whether the model allows it
-        self._overlap_from = 0  # the value of `_commits` from which it is tried again
-
-        # The results of the last reduction
-        self._rows: list[Row] = []  # by member
-        self._used: list[float] = []  # for each parameter, how many members have a gradient
-        self._metric_parts: list[bytes] = []
-
-        # Reports about the data
-        self._data_mode: tuple[bool, bool] | None = None  # what the agent was last told
-        self._has_checked_data = False
+        self._history = _History()
+        self._overlap = _Overlap()
+        self._results = _Results()
+        self._data_reports = DataReports()
 
         manager.computes_before_quorum = True
         manager.checks_gradients = False
@@ -133,10 +146,7 @@ class SyncStep(Step):
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
         super().announce(global_batch)
         self.manager.compares_batches = not global_batch
-        retries = global_batch or self.stream is not None
-        if (global_batch, retries) != self._data_mode:
-            self._data_mode = global_batch, retries
-            progress.report_exact_data(exact=global_batch, retries=retries)
+        self._data_reports.report_mode(self)
 
     @property
     def member(self) -> tuple[int, int]:
@@ -149,10 +159,10 @@ class SyncStep(Step):
         Returns None if this replica is not up to date itself, as after a jump.
         """
         own = self._view.replica_id
-        if self._writers is not None:
-            if own not in self._writers:
+        if self._history.writers is not None:
+            if own not in self._history.writers:
                 return None
-            return self._writers[: self._writers.index(own)]
+            return self._history.writers[: self._history.writers.index(own)]
         # The last step was not applied, so only the quorum tells.
         position = self.manager.participating_rank()
         if position is None:
@@ -178,8 +188,8 @@ class SyncStep(Step):
 
     def expect_backward(self, last: bool = True) -> None:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
-        may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
-        overlaps = self._can_overlap and self._commits >= self._overlap_from
+        may_be_steady = self._history.committed_in is not None and self.phase is not StepPhase.REQUESTED
+        overlaps = self._overlap.is_allowed(self._history.commits)
         if last and may_be_steady and overlaps:
             self._reducer.watch(self._request_launch)
         else:
@@ -219,7 +229,7 @@ class SyncStep(Step):
 
     def _is_steady(self) -> bool:
         quorum = self.manager.last_quorum
-        has_same_members = quorum.quorum_id == self._committed_in
+        has_same_members = quorum.quorum_id == self._history.committed_in
         all_are_up_to_date = quorum.max_world_size == quorum.replica_world_size
         return bool(has_same_members and all_are_up_to_date)
 
@@ -227,7 +237,7 @@ class SyncStep(Step):
         if not self._last_request.is_healed:  # torchft passes it again at the vote
             self.state.load_from_peer(state)
             self._last_request.is_healed = True
-            self._commits = 0
+            self._history.commits = 0
 
     def join(self) -> bool:
         """Waits for the quorum and heals this rank if it is behind.
@@ -239,7 +249,10 @@ class SyncStep(Step):
         self._roll_back_and_request_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
-        self._steady_steps = self._steady_steps + 1 if self.steady else 0
+        if self.steady:
+            self._history.steady_steps += 1
+        else:
+            self._history.steady_steps = 0
         self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
         valid = True
@@ -263,12 +276,12 @@ class SyncStep(Step):
         if pending is not None:
             self._load_peer_state(pending["user"][KEY])
         self.state.reserve(())
-        self._can_overlap = self._model_allows_overlap()
+        self._overlap.suits_model = self._model_allows_overlap()
         has_other_step = self._shown_step != self.manager.current_step()
         healed, jumped = self.in_any_rank(self._last_request.is_healed, has_other_step)
         self._shown_step = self.manager.current_step()
         if healed:  # in all ranks, so that they request the next quorum in the same place
-            self._overlap_from = 0
+            self._overlap.end_pause()
         if jumped and not self._last_request.is_healed:  # the previewed peers are gone
             self.state.load_loop_state(self.state.loop_state())
         starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1
@@ -315,11 +328,12 @@ class SyncStep(Step):
         Returns:
             The sum of `flags`.
         """
-        compares_states = self._steady_steps <= 1 and self.member[1] > 1  # the digest costs a pass over the weights
+        # The digest costs a pass over the weights.
+        compares_states = self._history.steady_steps <= 1 and self.member[1] > 1
         metrics = self.metrics.encode()
         row = Row(
             batches=batches,
-            age=0 if self.jumped else 1 + self._commits,
+            age=0 if self.jumped else 1 + self._history.commits,
             unverified=self._trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
             digest=self.state.digest() if compares_states else 0,
             learning_rate=self.state.learning_rate(),
@@ -328,14 +342,14 @@ class SyncStep(Step):
             failed_writes=self.failed_writes.count(),
         )
         sums = self._sum(row, flags)
-        if not self.failed and any(other.edited for other in self._rows):  # the early sums are outdated
-            self._overlap_from = self._commits + OVERLAP_PAUSE
+        if not self.failed and any(other.edited for other in self._results.rows):  # the early sums are outdated
+            self._overlap.pause(self._history.commits)
             self._reducer.discard()
             sums = self._sum(row, flags)
         if not self.failed:
             self._reject_differing_states()
             self._reject_unusable_gradients()
-        self._metric_parts = self._gather(metrics, [other.metrics for other in self._rows])
+        self._results.metric_parts = self._gather(metrics, [other.metrics for other in self._results.rows])
         self.applies = not self.failed
         return sums
 
@@ -352,15 +366,19 @@ class SyncStep(Step):
         total = collectives.sum_across(self.manager, torch.cat(parts))
         self.manager.fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
-        self._rows = [Row(*values) for values in rows.view(table.shape).tolist()]
-        self._used = counts.tolist()
+        self._results.rows = [Row(*values) for values in rows.view(table.shape).tolist()]
+        self._results.used = counts.tolist()
         self._reducer.reorder(arrivals.tolist())
         return list(sums.tolist())
 
     @property
     def batches(self) -> float:
         """How many gradients the quorum has summed."""
-        return sum(row.batches for row in self._rows)
+        return sum(row.batches for row in self._results.rows)
+
+    @property
+    def _own_row(self) -> Row:
+        return self._results.rows[self.member[0]]
 
     def _reject_differing_states(self) -> None:
         """Rejects the step if a restarted replica differs from the verified replicas.
@@ -368,8 +386,8 @@ class SyncStep(Step):
         All members reach the same result. Raises UsageError if this replica is verified, but its learning rate differs
         from that of the oldest verified member.
         """
-        own = self._rows[self.member[0]]
-        verified, unverified = split_by_trust(self._rows)
+        own = self._own_row
+        verified, unverified = split_by_trust(self._results.rows)
         differing = find_differing(unverified, verified)
         if own in unverified:
             self._trust = Trust.STALE if own in differing else Trust.VERIFIED
@@ -380,17 +398,17 @@ class SyncStep(Step):
 
     def _reject_unusable_gradients(self) -> None:
         """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain."""
-        nonfinite = [row.nonfinite for row in self._rows if row.batches]
+        nonfinite = [row.nonfinite for row in self._results.rows if row.batches]
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
-            is_own = self._rows[self.member[0]].nonfinite
+            is_own = self._own_row.nonfinite
             self.nonfinite = NonFiniteSource.IN_REPLICA if is_own else NonFiniteSource.IN_QUORUM
             self.manager.reject("a replica has a non-finite gradient")
 
     def exchange(self, attachment: bytes) -> list[bytes]:
         """Returns the attachments of all members that have one. Call it after `reduce`."""
-        return self._gather(attachment, [row.attachment for row in self._rows])
+        return self._gather(attachment, [row.attachment for row in self._results.rows])
 
     def _gather(self, own: bytes, sizes: Sequence[float]) -> list[bytes]:
         """Returns the non-empty bytes of all members, given their `sizes`. After a failure, returns none."""
@@ -411,15 +429,15 @@ class SyncStep(Step):
         """
         committed = bool(self.manager.should_commit())
         self.phase = StepPhase.COMPUTING
-        self._committed_in = self.manager.last_quorum.quorum_id if committed else None
+        self._history.committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
-        self._writers = None
+        self._history.writers = None
         if self.applies:
             self._use_sums()
         self._reducer.discard()
         if committed:
-            self._commits += 1
-            self._check_data_position()
+            self._history.commits += 1
+            self._data_reports.check_position(self, self._shown_step)
             position = {"step": self._shown_step, "data": self.state.data, "moments": self.state.moments()}
             self._summary = position | self.state.small_state()
         else:
@@ -429,27 +447,13 @@ class SyncStep(Step):
 
     def _use_sums(self) -> None:
         """Sets the gradients, the metrics and the order of checkpoint writers from the reduction that has committed."""
-        members = zip(self.manager.last_quorum.replica_ids, self._rows, strict=True)
+        members = zip(self.manager.last_quorum.replica_ids, self._results.rows, strict=True)
         self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
-        self._writers = list(self.failed_writes.by_member)
-        self._reducer.write(self._used, self.batches)
-        self.metrics.publish(self._metric_parts)
-        if self._rows[self.member[0]].batches:
+        self._history.writers = list(self.failed_writes.by_member)
+        self._reducer.write(self._results.used, self.batches)
+        self.metrics.publish(self._results.metric_parts)
+        if self._own_row.batches:
             self._nonfinite_steps.reset()
-
-    def _check_data_position(self) -> None:
-        """Warns at the first commit of this process if its step was restored, but nothing that continues its data."""
-        if self._has_checked_data:
-            return
-        self._has_checked_data = True
-        info = RankInfo.from_environ()
-        # A replica that is only late for its first step has not read any data before.
-        has_resumed = bool(self._shown_step) and (self.state.was_loaded or info.is_restart)
-        has_position = self.global_batch or self.script_restores_data or self.state.has_data_position()
-        if not has_resumed or has_position or info.rank > 0:
-            return
-        if not self.is_seeded or has_open_data_loader():  # a sampler has a generator of its own
-            warn("data_position", NO_DATA_POSITION)
 
     def _after_failed_vote(self) -> None:
         """Makes the ranks agree on why the vote has failed, and has a stale or damaged state healed again.
@@ -518,7 +522,7 @@ class SyncStep(Step):
 
     def check_averaged(self) -> None:
         """Raises UsageError if all gradients were computed after the reduction."""
-        if any(self._used):
+        if any(self._results.used):
             return
         if any(parameter.grad is not None for parameter in self._reducer.parameters):
             place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"

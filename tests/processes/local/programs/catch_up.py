@@ -18,7 +18,8 @@ from torch.overrides import TorchFunctionMode
 
 from slurm_ft.train import report
 from slurm_ft.train.replicas.healing.catch_up import joiner, provider
-from slurm_ft.train.replicas.healing.transport import Fetch, PeerTransport
+from slurm_ft.train.replicas.healing.transport import PeerTransport
+from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
 
 MODE = sys.argv[1]
 FOLDER = Path(os.environ["RUN_TEST"])
@@ -43,7 +44,7 @@ def hold(name):
             time.sleep(0.05)
 
 
-def slow_chunk(self, *arguments, take=Fetch._take_chunk):
+def slow_chunk(self, *arguments, take=IncomingState.take_chunk):
     before = self.bytes_received
     if MODE != "per-step":
         hold("transfer")
@@ -84,7 +85,7 @@ count_copies(provider.Provider, "count_step")
 count_copies(torchft.Manager, "_manager_state_dict")
 count_copies(torchft.Manager, "_apply_pending_state_dict")
 count_copies(PeerTransport, "_serve")
-Fetch._take_chunk = slow_chunk
+IncomingState.take_chunk = slow_chunk
 torch.manual_seed(0)
 model = net = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Linear(32, 32))
 if int(os.environ["WORLD_SIZE"]) > 1:

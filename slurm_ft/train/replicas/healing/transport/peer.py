@@ -22,7 +22,8 @@ from slurm_ft.train.replicas.healing.transport import pickled
 from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
-from slurm_ft.train.replicas.healing.transport.receiver import Fetch, PartialState
+from slurm_ft.train.replicas.healing.transport.incoming import PartialState
+from slurm_ft.train.replicas.healing.transport.receiver import Fetch
 from slurm_ft.train.replicas.healing.transport.routes import Avoided, Lane, Route, routes_over
 from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
 from slurm_ft.train.runtime import gpu, progress
@@ -48,8 +49,8 @@ class _Totals:
     sources: set[tuple[PeerAddresses, Route]] = field(default_factory=set)
 
     def add(self, fetch: Fetch, seconds: float) -> None:
-        self.bytes += fetch.bytes_received
-        self.put += fetch.bytes_put
+        self.bytes += fetch.incoming.bytes_received
+        self.put += fetch.incoming.bytes_put
         self.seconds += seconds
         self.sources |= fetch.sources
 
@@ -236,12 +237,12 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             return fetch.run(own, self.trusted)
         finally:
             # Only a complete heal clears this: a prefetch leaves a mix of steps, even if it succeeds.
-            if own is not None and fetch.wrote:
+            if own is not None and fetch.incoming.wrote:
                 self.torn = True
-            self._partial = fetch.partial
+            self._partial = fetch.incoming.partial
             self._running = None
-            self.bytes_received = fetch.bytes_received
-            self.bytes_put = fetch.bytes_put
+            self.bytes_received = fetch.incoming.bytes_received
+            self.bytes_put = fetch.incoming.bytes_put
             self.cards = {route.card.name for _, route in fetch.sources if route.card}
             self._totals.add(fetch, time.monotonic() - began)
 

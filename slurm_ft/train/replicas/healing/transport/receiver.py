@@ -2,41 +2,28 @@
 
 Each connection has a thread that takes missing chunks from a shared queue and pipelines its requests. A chunk counts
 once its checksum matches. If a connection breaks, the thread returns its chunks to the queue and reconnects, over
-another card if its own has failed (routes.py).
+another card if its own has failed (routes.py). incoming.py puts the chunks in place.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
 from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses
-from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
+from slurm_ft.train.replicas.healing.transport.incoming import PIPELINE_DEPTH, Expose, IncomingState, PartialState
 from slurm_ft.train.replicas.healing.transport.routes import Lane, Route
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused, TransportError, digest
-from slurm_ft.train.state.chunks import ChunkedTensors
-from slurm_ft.train.state.codec import Skeleton, unflatten
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused
 
-logger = logging.getLogger(__name__)
-
-PIPELINE_DEPTH = 16
-"""Outstanding requests per connection. They keep the donor busy while the receiving thread waits for a CPU."""
 MAX_TRIES = 3
 """Consecutive connections without a received chunk after which the donor counts as lost."""
 RETRY_DELAY = 0.1
-
-
-def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
-    """Returns a value that is equal for states whose chunks correspond."""
-    return [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
 
 
 def _prepare_retry(lane: Lane, error: PeerGone, failures: int) -> None:
@@ -49,27 +36,6 @@ def _prepare_retry(lane: Lane, error: PeerGone, failures: int) -> None:
     if failures == MAX_TRIES - 1:
         lane.prefer_default()
     time.sleep(RETRY_DELAY)
-
-
-@dataclass
-class PartialState:
-    """The target tensors of a transfer, and the chunks that have arrived so far."""
-
-    layout: Any
-    data: ChunkedTensors
-    tensors: list[Any]
-    chunks: set[int] = field(default_factory=set)
-    unverified: set[int] = field(default_factory=set)
-    """Chunks from earlier transfers. They are kept if their checksums match the donor's."""
-
-    def has_same_chunks(self, other_layout: Any, chunk_bytes: int) -> bool:
-        return bool(self.layout == other_layout and self.data.chunk_bytes == chunk_bytes)
-
-    def share_memory_with(self, tensors: list[Any]) -> None:
-        """Makes corresponding `tensors` use the storage with the received chunks."""
-        for old, new in zip(self.tensors, tensors, strict=True):
-            if old.data_ptr() != new.data_ptr():
-                new.set_(old)
 
 
 class Fetch:
@@ -89,31 +55,21 @@ class Fetch:
         deadline: float,
         stall: float,
         partial: PartialState | None,
-        expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
+        expose: Expose | None = None,
         is_aborted: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lanes = lanes
         self._request = request
+        self._deadline = deadline
+        self._stall = stall
+        self._is_aborted = is_aborted
+        self.incoming = IncomingState(partial, expose)
         self.sources: set[tuple[PeerAddresses, Route]] = set()
         """The donors that have delivered chunks, each with the routes that they took."""
         self.started = False
+
+        # How the lanes have ended
         self._ending = False  # the first donor is done, so an optional one is no longer waited for
-        self._deadline = deadline
-        self._stall = stall
-        self._expose = expose
-        self._is_aborted = is_aborted
-        self._exposed: ExposedMemory | None = None
-        self._opening = threading.Lock()
-        self.partial = partial
-        self.bytes_received = 0
-        self.bytes_put = 0
-        self.wrote = False
-        """Whether the target tensors may have changed. It is set before the first byte arrives."""
-        self._lock = threading.Lock()  # guards the byte counts
-        # A chunk is in this queue, requested by exactly one thread, or in `partial.chunks`. So no two threads write
-        # the same memory.
-        self._missing: deque[int] = deque()
-        self._checksums: dict[int, bytes] = {}
         self._failure: Exception | None = None
         self._refusal: PeerRefused | None = None
 
@@ -140,13 +96,13 @@ class Fetch:
         return time.monotonic() < self._deadline
 
     def run(self, own: Any, trusted: bool = False) -> Any:
-        """Returns the state. Afterward `partial` holds the chunks that have arrived, even after an error."""
+        """Returns the state. Afterward `incoming.partial` holds the chunks that have arrived, even after an error."""
         connection, response = self._connect_first()
         self.started = True
         with contextlib.ExitStack() as stack:
             stack.callback(connection.close)
-            state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
-            stack.callback(self._close_exposed)
+            state, arrived = self.incoming.allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
+            stack.callback(self.incoming.close_exposed)
             self._run_lanes(connection)
         if len(arrived.chunks) >= arrived.data.chunks:
             return state
@@ -158,7 +114,7 @@ class Fetch:
 
     def _run_lanes(self, first_connection: wire.Connection) -> None:
         """Runs the first lane in this thread, and each other lane in a new one, until all have ended."""
-        useful_lanes = max(len(self._missing), 1)
+        useful_lanes = max(len(self.incoming.missing), 1)
         self._lanes = self._lanes[:useful_lanes]
         main, *others = self._lanes
         workers = [threading.Thread(target=self._run_lane, args=(lane,), daemon=True) for lane in others]
@@ -181,21 +137,6 @@ class Fetch:
                 _prepare_retry(lane, error, failures)
         return self._connect(lane, first=True)
 
-    def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
-        """Builds the state to receive into, reuses what an earlier transfer has received, and queues all chunks."""
-        if chunk_bytes < 1:
-            raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
-        state, tensors = unflatten(skeleton, own, trusted)
-        shape = layout(tensors)
-        earlier = self.partial
-        unverified = set[int]()
-        if earlier is not None and earlier.has_same_chunks(shape, chunk_bytes):
-            earlier.share_memory_with(tensors)
-            unverified = earlier.chunks | earlier.unverified
-        self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors, unverified=unverified)
-        self._missing = deque(range(self.partial.data.chunks))
-        return state, self.partial
-
     def _run_lane(self, lane: Lane, connection: wire.Connection | None = None) -> None:
         """Receives chunks over one lane, and records the error that ends it, if any."""
         optional = lane.peer != self._lanes[0].peer
@@ -210,11 +151,11 @@ class Fetch:
     def _receive_with_retries(self, lane: Lane, connection: wire.Connection | None, optional: bool) -> None:
         """Reconnects until no chunk is missing. An `optional` donor is tried for as long as the first one sends."""
         failures = 0
-        while self._missing and self._failure is None:
+        while self.incoming.missing and self._failure is None:
             try:
                 if connection is None:
                     connection, _ = self._connect(lane, first=False)
-                self._offer_fabric(connection)
+                self.incoming.offer_fabric(connection)
                 if self._receive_chunks(connection):
                     failures = 0
                     self.sources.add((lane.peer, lane.route))
@@ -233,46 +174,27 @@ class Fetch:
                     connection.close()
                 connection = None
 
-    def _offer_fabric(self, connection: wire.Connection) -> None:
-        """Invites the donor to write over libfabric, if that is in use. The first call exposes the tensors."""
-        with self._opening:
-            if self._expose is not None and self.partial is not None:
-                self._exposed = self._expose(self.partial.data)
-                self._expose = None
-        if self._exposed is not None:
-            self.wrote = True  # the donor may write at any time from now on
-            connection.send([wire.GET.pack(wire.INVITE, wire.NO_CHECKSUM)])
-            connection.send_message(self._exposed.invitation(PIPELINE_DEPTH))
-
-    def _close_exposed(self) -> None:
-        if self._exposed is not None:
-            self._exposed.close()
-            over_tcp = self.bytes_received - self.bytes_put
-            if over_tcp:
-                logger.warning("a donor sent %d bytes over TCP instead of libfabric; its log says why", over_tcp)
-
     def _receive_chunks(self, connection: wire.Connection) -> int:
         """Receives missing chunks over one connection, and returns their number.
 
         Raises PeerGone if the connection breaks before the first chunk.
         """
-        assert self.partial is not None
-        data = self.partial.data
+        partial = self.incoming.partial
+        assert partial is not None
+        missing = self.incoming.missing
         requested = deque[int]()
         received = 0
         try:
             while self._failure is None:
-                while len(requested) < self._depth(received) and self._missing:
+                while len(requested) < self._depth(received) and missing:
                     with contextlib.suppress(IndexError):  # another thread was faster
-                        chunk = self._missing.popleft()
+                        chunk = missing.popleft()
                         requested.append(chunk)
-                        if chunk in self.partial.unverified:
-                            self._checksums[chunk] = digest(data.buffers(chunk))
-                        connection.send([wire.GET.pack(chunk, self._checksums.get(chunk, wire.NO_CHECKSUM))])
+                        self.incoming.request_chunk(connection, partial, chunk)
                 if not requested:
                     break
-                self._take_chunk(connection, data, requested[0])
-                self.partial.chunks.add(requested.popleft())
+                self.incoming.take_chunk(connection, partial.data, requested[0])
+                partial.chunks.add(requested.popleft())
                 received += 1
             return received
         except PeerGone:
@@ -280,7 +202,7 @@ class Fetch:
                 return received
             raise
         finally:
-            self._missing.extendleft(reversed(requested))
+            missing.extendleft(reversed(requested))
 
     def _depth(self, received: int) -> int:
         """Returns how many chunks a connection may have requested.
@@ -288,43 +210,5 @@ class Fetch:
         A slow connection must not hold the last chunks while the others are idle. So the number grows with what it has
         `received`, and shrinks toward the end.
         """
-        fair_share = len(self._missing) // (2 * len(self._lanes))
+        fair_share = len(self.incoming.missing) // (2 * len(self._lanes))
         return max(1, min(PIPELINE_DEPTH, received + 1, fair_share))
-
-    def _take_chunk(self, connection: wire.Connection, data: ChunkedTensors, chunk: int) -> None:
-        """Reads the donor's response for one chunk. When this returns, the target tensors have that chunk."""
-        kind, size, checksum = wire.CHUNK.unpack(connection.receive(wire.CHUNK.size))
-        if kind == wire.SAME and self._checksums.get(chunk) == checksum:
-            return
-        if kind == wire.PUT and self._exposed is not None:
-            self._exposed.collect(chunk)
-            self._take_put_chunk(data, chunk, checksum)
-            return
-        buffers = data.receive_buffers(chunk)
-        if kind != wire.SENT or size != sum(map(len, buffers)):
-            raise PeerRefused(f"the donor's response for chunk {chunk} is malformed")
-        self._note_overwrite(chunk)
-        connection.receive_into(buffers)
-        _verify(chunk, buffers, checksum)
-        data.flush(chunk)
-        with self._lock:
-            self.bytes_received += size
-
-    def _take_put_chunk(self, data: ChunkedTensors, chunk: int, checksum: bytes) -> None:
-        """Verifies and counts a chunk that the donor has written over libfabric."""
-        buffers = data.buffers(chunk)
-        size = sum(map(len, buffers))
-        self._note_overwrite(chunk)
-        _verify(chunk, buffers, checksum)
-        with self._lock:
-            self.bytes_received += size
-            self.bytes_put += size
-
-    def _note_overwrite(self, chunk: int) -> None:
-        self._checksums.pop(chunk, None)
-        self.wrote = True
-
-
-def _verify(chunk: int, buffers: list[memoryview], checksum: bytes) -> None:
-    if digest(buffers) != checksum:
-        raise PeerGone(f"chunk {chunk} has a wrong checksum")

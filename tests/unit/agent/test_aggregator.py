@@ -268,9 +268,9 @@ def test_any_other_packet_ends_a_quorum_wait() -> None:
     aggregator, sent = make_aggregator()
     for rank in (0, 1):
         aggregator.handle_packet(rank, packet("waits"))
-    assert aggregator.waiting == {0, 1}
+    assert aggregator.activity.waiting == {0, 1}
     aggregator.handle_packet(1, packet("quorum", quorum_id=1, step=2))
-    assert aggregator.waiting == {0}
+    assert aggregator.activity.waiting == {0}
     assert sent == []
 
 

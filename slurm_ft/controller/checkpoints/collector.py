@@ -6,6 +6,7 @@ each event is recorded only if the log does not have it yet.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -30,16 +31,29 @@ class _Write:
     seconds: float = 0.0
 
 
+@dataclass
+class _ReplicaWrites:
+    """What the collector knows about one replica.
+
+    Attributes:
+        open: The writes that have not ended, by attempt and ID, the oldest first.
+        no_saver: The attempt in which a node's ranks accept no save requests, by node index.
+        last_ended: When the replica's last checkpoint ended.
+    """
+
+    open: dict[tuple[int, str], _Write] = field(default_factory=dict)
+    no_saver: dict[int, int] = field(default_factory=dict)
+    last_ended: float = 0.0
+
+
 class Collector:
     """Combines the checkpoint reports from a replica's nodes into events."""
 
     def __init__(self, state: Callable[[], RunState], record: RecordEvent) -> None:
         self._state = state
         self._record = record
-        self._writes: dict[int, dict[tuple[int, str], _Write]] = {}  # by replica, then by attempt and ID
+        self._replicas: defaultdict[int | None, _ReplicaWrites] = defaultdict(_ReplicaWrites)
         self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()  # kind, replica, attempt and ID
-        self._unable: dict[tuple[int, int], int] = {}  # attempt, by node whose ranks accept no save requests
-        self._previous: dict[int | None, float] = {}  # when each replica's last checkpoint ended
         self._newest: Event | None = None  # the newest complete checkpoint of this session
         self.defaults: Mapping[str, Any] = {}
         """The program's own values for `every` and `keep`; empty until a rank can save."""
@@ -47,53 +61,65 @@ class Collector:
     def observe(self, event: Event) -> None:
         self._recorded.add((event.kind, event.replica, event.data.get("attempt"), event.data.get("id")))
         if event.kind is Kind.CHECKPOINT_ENDED:
-            self._previous[event.replica] = event.t
+            self._replicas[event.replica].last_ended = event.t
             if event.data.get("complete") and not event.data.get("behind"):
                 self._newest = event
 
     def heartbeat(self, replica: int, host: int, message: Heartbeat) -> None:
         if message.get("saver"):
             self.defaults = message["saver"]
-            self._unable.pop((replica, host), None)
+            self._replicas[replica].no_saver.pop(host, None)
         else:
-            self._unable[replica, host] = message.get("attempt", 0)
+            self._replicas[replica].no_saver[host] = message.get("attempt", 0)
             self._end_finished(replica)
 
     def lacks_saver(self, replica: Replica) -> bool:
         """Whether the replica's first node has told this controller that its ranks accept no save requests."""
-        return self._unable.get((replica.id, 0)) == replica.attempt
+        return self._replicas[replica.id].no_saver.get(0) == replica.attempt
 
     def report(self, replica: int, host: int, message: CheckpointReport, torchft: bool, now: float) -> None:
         """Handles a node's report of the start or the end of a write. `host` is the node's index in its replica."""
-        state = self._state()
-        key = (message["attempt"], message["id"])
-        if (Kind.CHECKPOINT_ENDED, replica, *key) in self._recorded:
+        if self._is_recorded(Kind.CHECKPOINT_ENDED, replica, message):
             return
-        # saved() reports only the end of a write, which may have started at any time since the previous one.
-        earliest_start = max(state.started, self._previous.get(replica, 0.0))
-        since = now - message["age"] if message["timed"] else earliest_start
-        writes = self._writes.setdefault(replica, {})
-        if key not in writes:
-            shared = torchft or state.is_one_training or len(state.replicas) == 1
-            peers_are_ahead = shared and self._writes_behind_peers(replica, message)
-            writes[key] = _Write(message, shared, since, peers_are_ahead)
-        write = writes[key]
-        write.since = min(write.since, since)
+        write = self._open_or_update(replica, message, torchft, now)
         if "results" in message:
             write.hosts[host] = message["results"]
             write.seconds = max(write.seconds, message["age"] if message["timed"] else 0.0)
             self._end_finished(replica)
-        elif (Kind.CHECKPOINT_STARTED, replica, *key) not in self._recorded:
-            data = CheckpointWrite(
-                id=write.first["id"],
-                attempt=write.first["attempt"],
-                step=write.first["step"],
-                final=write.first["final"],
-                shared=write.shared,
-                files=message["files"],
-                format=message["format"],
-            )
-            self._record(Kind.CHECKPOINT_STARTED, replica, **_without_empty(data))
+        elif not self._is_recorded(Kind.CHECKPOINT_STARTED, replica, message):
+            self._record_start(replica, write, message)
+
+    def _is_recorded(self, kind: Kind, replica: int, report: CheckpointReport) -> bool:
+        """Returns whether the log has an event of this kind for the report's checkpoint."""
+        return (kind, replica, report["attempt"], report["id"]) in self._recorded
+
+    def _open_or_update(self, replica: int, message: CheckpointReport, torchft: bool, now: float) -> _Write:
+        """Returns the write that a report belongs to, with the earliest start that any report implies."""
+        state = self._state()
+        known = self._replicas[replica]
+        # saved() reports only the end of a write, which may have started at any time since the previous one.
+        earliest_start = max(state.started, known.last_ended)
+        since = now - message["age"] if message["timed"] else earliest_start
+        key = (message["attempt"], message["id"])
+        if key not in known.open:
+            shared = torchft or state.is_one_training or len(state.replicas) == 1
+            peers_are_ahead = shared and self._writes_behind_peers(replica, message)
+            known.open[key] = _Write(message, shared, since, peers_are_ahead)
+        write = known.open[key]
+        write.since = min(write.since, since)
+        return write
+
+    def _record_start(self, replica: int, write: _Write, message: CheckpointReport) -> None:
+        data = CheckpointWrite(
+            id=write.first["id"],
+            attempt=write.first["attempt"],
+            step=write.first["step"],
+            final=write.first["final"],
+            shared=write.shared,
+            files=message["files"],
+            format=message["format"],
+        )
+        self._record(Kind.CHECKPOINT_STARTED, replica, **_without_empty(data))
 
     def _writes_behind_peers(self, replica: int, message: CheckpointReport) -> bool:
         """Returns whether the replica writes this checkpoint, although a peer has a newer state."""
@@ -105,7 +131,7 @@ class Collector:
 
     def _end_finished(self, replica: int) -> None:
         """Ends the writes that all expected nodes have reported, and gives up the oldest if too many are open."""
-        writes = self._writes.get(replica, {})
+        writes = self._replicas[replica].open
         for key, write in list(writes.items()):
             missing = self._missing_parts(replica, write)
             if write.hosts and not missing:
@@ -121,7 +147,7 @@ class Collector:
         replica_state = self._state().replicas[replica]
         missing = []
         for host in range(len(replica_state.hosts)):
-            has_no_saver = self._unable.get((replica, host)) == write.first["attempt"]
+            has_no_saver = self._replicas[replica].no_saver.get(host) == write.first["attempt"]
             is_expected = write.first["all_ranks"] or not has_no_saver
             if is_expected and host not in write.hosts:
                 missing.append({"rank": host * replica_state.ranks_per_host, "error": UNREPORTED})
@@ -132,7 +158,7 @@ class Collector:
         first = write.first
         reported = [result for _, results in sorted(write.hosts.items()) for result in results]
         data = _combine(write, reported + missing)
-        announced = (Kind.CHECKPOINT_STARTED, replica, first["attempt"], first["id"]) in self._recorded
+        announced = self._is_recorded(Kind.CHECKPOINT_STARTED, replica, first)
         # One replica that expects a final checkpoint is enough to notice that nobody wrote it.
         expected = data["final"] and not state.writes.final_writer and not state.writes.final_error
         has_outcome = data["complete"] or data["error"]

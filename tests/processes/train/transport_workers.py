@@ -559,6 +559,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     manager._min_replica_size = 1
     manager._client = mock.Mock(quorum=None)
     manager._quorum_future = None
+    manager._timer = mock.Mock()
     manager.report_error = mock.Mock()
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
     with (

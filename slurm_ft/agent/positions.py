@@ -85,9 +85,7 @@ class PositionReport:
         self._request_records()
         await asyncio.gather(self._wait_for_records(), stacks.dump_stacks(logs_by_pid))
         for rank in self._socket.ranks():  # the signal would kill a program that runs without the bootstrap
-            # The signal can crash a rank whose threads run Python, as they do for the records or for a checkpoint.
-            is_collecting = rank in self._records and rank not in self._complete
-            if hangs and not is_collecting:
+            if hangs and not self._is_busy(rank):
                 ranks.interrupt(STACKS_SIGNAL, rank)
             elif rank in logs:
                 self._socket.send(rank, {"type": "show_stacks", "announced": True})
@@ -114,6 +112,14 @@ class PositionReport:
             "records": list(self._records.items()),
             "workers": workers,
         }
+
+    def _is_busy(self, rank: int) -> bool:
+        """Returns whether a rank's threads may run Python, for its records or for its checkpoint after a timeout.
+
+        STACKS_SIGNAL could then crash it, because the handler reads their stacks while they change.
+        """
+        is_collecting = rank in self._records and rank not in self._complete
+        return is_collecting or rank in self._timed_out
 
     def _request_records(self) -> None:
         if self._deadline is None:

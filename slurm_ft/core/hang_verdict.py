@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TypedDict
 
 from slurm_ft.core.ranges import to_ranges
@@ -55,6 +56,19 @@ class Evidence:
     places: Mapping[int, str]
     workers: Mapping[int, str]
     stuck_after: float
+
+    @cached_property
+    def groups(self) -> dict[str, set[tuple[int, ...]]]:
+        """The ranks of the process groups of each name, as far as they are within the replica.
+
+        A rank may have destroyed its groups on its way out, but its peers still know them.
+        """
+        groups: dict[str, set[tuple[int, ...]]] = {}
+        for records in self.records.values():
+            for name, members in records["members"].items():
+                if max(members, default=0) < len(self.hosts):
+                    groups.setdefault(name, set()).add(tuple(members))
+        return groups
 
 
 @dataclass(frozen=True)
@@ -122,15 +136,11 @@ def _find_waits(evidence: Evidence) -> list[_Wait]:
 
 
 def _members(group: str, rank: int, evidence: Evidence) -> Sequence[int]:
-    """Returns the ranks of one of a rank's groups, or none if that is no group within the replica.
-
-    A rank may have destroyed its groups on its way out, but its peers still know them.
-    """
-    for records in (evidence.records[rank], *evidence.records.values()):
-        if group in records["members"]:
-            members = records["members"][group] or range(len(evidence.hosts))
-            if rank in members:
-                return members
+    """Returns the ranks of one of a rank's groups, or none if that is no group within the replica."""
+    for listed in sorted(evidence.groups.get(group, ())):
+        members = listed or range(len(evidence.hosts))
+        if rank in members:
+            return members
     return []
 
 

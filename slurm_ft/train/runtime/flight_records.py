@@ -8,6 +8,7 @@ Like hooks.py, this module needs only the standard library.
 
 from __future__ import annotations
 
+import atexit
 import math
 import os
 import pickle
@@ -46,9 +47,16 @@ _has_timed_out = threading.Event()
 
 def on_request(command: Mapping[str, Any]) -> None:
     """Answers the agent's command `dump_flight_records`."""
+    atexit.register(_wait_for_collection)
     with _collecting:
         if not _has_timed_out.is_set():  # the records from the moment of the timeout are the better ones
             _collect(timed_out=False, last_has_failed=False)
+
+
+def _wait_for_collection() -> None:
+    """Holds up the exit, because a thread that returns from torch during finalization crashes the process."""
+    if _collecting.acquire(timeout=COLLECT_TIMEOUT):
+        _collecting.release()
 
 
 def after_timeout(last_has_failed: bool = False) -> None:

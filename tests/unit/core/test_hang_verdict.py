@@ -163,6 +163,10 @@ def test_peers_know_the_groups_that_a_failing_rank_has_destroyed():
     assert found == "rank 3 on b never entered all_reduce 5 of ranks 2-3, which rank 2 waits in (train.py:1)"
 
 
+def test_group_that_reaches_beyond_the_replica_is_not_judged():
+    assert verdict([entry(5, group="wide")], [], [], [], groups={"wide": [0, 1, 7]}) is None
+
+
 def test_records_from_before_a_second_init_process_group_are_dropped(monkeypatch):
     entries = [entry(1, done=True), entry(7, group="1"), entry(2, done=True), entry(1)]
     monkeypatch.setattr(flight_recorder, "dump", lambda with_frames: {"nccl": pickle.dumps({"entries": entries})})

@@ -32,6 +32,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.address import make_private_directory, socket_path
 from slurm_ft.keeper.copies import Replicator
+from slurm_ft.keeper.endpoint import KeeperEndpoint
 from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
 from slurm_ft.keeper.network import PURPOSE
 from slurm_ft.keeper.piece_service import PieceService
@@ -210,20 +211,20 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
         key = derived_key(paths.transport_secret, PURPOSE)
         registry = KeeperRegistry(paths)
         switch = switch_of(os.environ)
-        replicator = Replicator(store, registry, host, address, switch, key, spec.policy.transfer_timeout)
+        endpoint = KeeperEndpoint(store, registry, host, address, switch, key, spec.policy.transfer_timeout)
     except (OSError, UsageError) as error:
         print(f"slurm-ft keeper on {host}: cannot serve other nodes: {error}", file=sys.stderr)
         return
     pieces = PieceStore(store)
-    replicator.listener.operations |= PieceService(pieces, RemoteKeepers(paths), server.note_activity).operations
-    replicator.listener.on_request = server.note_activity
+    endpoint.listener.operations |= PieceService(pieces, RemoteKeepers(paths), server.note_activity).operations
+    endpoint.listener.on_request = server.note_activity
 
     def accept_pieces() -> None:
         server.pieces = pieces
 
-    replicator.listen(on_registered=accept_pieces)
+    endpoint.listen(on_registered=accept_pieces)
     if copies > 1:
-        server.replicator = replicator
+        server.replicator = Replicator(store, registry, endpoint)
 
 
 def sigterm_handler(paths: RunPaths) -> Callable[..., None]:

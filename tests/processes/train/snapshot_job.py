@@ -233,7 +233,7 @@ class Job:
         return [self.cluster.hosts[name].store.snapshot_bytes().total() for name in self.nodes]
 
     def operations(self, node):
-        return self.cluster.hosts[node].copies.listener.operations
+        return self.cluster.hosts[node].endpoint.listener.operations
 
     @property
     def statement(self):

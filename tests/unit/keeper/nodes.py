@@ -9,6 +9,7 @@ import zlib
 
 from slurm_ft.keeper import held_copies, network, sending
 from slurm_ft.keeper.copies import Replicator
+from slurm_ft.keeper.endpoint import KeeperEndpoint
 from slurm_ft.keeper.memory_format import (
     COPIES,
     FORMAT,
@@ -41,8 +42,9 @@ class Host:
         self.name = name
         self.store = MemoryStore(1 << 24)
         self.registry = KeeperRegistry(run)
-        self.copies = Replicator(self.store, self.registry, name, "127.0.0.1", "", key)
-        self.copies.listen()
+        self.endpoint = KeeperEndpoint(self.store, self.registry, name, "127.0.0.1", "", key)
+        self.copies = Replicator(self.store, self.registry, self.endpoint)
+        self.endpoint.listen()
 
     def allocate(self, name: str = NAME, size: int = BANK, training: str = "a training") -> None:
         memory = self.store.allocate(PARTS.data + size)
@@ -83,7 +85,7 @@ class Host:
 
     def die(self) -> None:
         self.store.stopped.set()
-        self.copies.listener.close()
+        self.endpoint.listener.close()
 
     def close(self) -> None:
         """Frees the memory, as the exit of a keeper does. Reference cycles would keep it until a garbage collection."""
@@ -99,8 +101,8 @@ class Gate:
         self.reached = threading.Event()
         self.opened = threading.Event()
         self.passed = threading.Event()
-        self._serve = host.copies.listener.operations[operation]
-        host.copies.listener.operations[operation] = self._wait
+        self._serve = host.endpoint.listener.operations[operation]
+        host.endpoint.listener.operations[operation] = self._wait
 
     def _wait(self, connection: sending.Connection, request: network.Message) -> None:
         self.reached.set()

@@ -36,7 +36,7 @@ class Cluster:
         self.note_activity = Mock()
         for name, host in self.hosts.items():
             service = PieceService(self.stores[name], self.remote, self.note_activity)
-            host.copies.listener.operations |= service.operations
+            host.endpoint.listener.operations |= service.operations
 
     def manifest(self, step, **fields):
         where = {"training": str(self.places[0]), "places": tuple(map(str, self.places))}

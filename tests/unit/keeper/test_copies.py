@@ -233,7 +233,7 @@ def test_late_request_of_a_cancelled_transfer_is_ignored(hosts: dict[str, Host])
 def test_copies_resume_as_soon_as_a_paused_keeper_answers(hosts: dict[str, Host], run: RunPaths) -> None:
     run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
     host = hosts["h0"]
-    operations = hosts["h2"].copies.listener.operations
+    operations = hosts["h2"].endpoint.listener.operations
     hold = operations["hold"]
     ping = Gate(hosts["h2"], "ping")
     operations["hold"] = refuse
@@ -250,7 +250,7 @@ def test_holder_that_was_paused_releases_its_old_copy_later(hosts: dict[str, Hos
     host = hosts["h0"]
     host.take(8, 1)
     ping = Gate(hosts["h2"], "ping")
-    hosts["h2"].copies.listener.operations["hold"] = refuse
+    hosts["h2"].endpoint.listener.operations["hold"] = refuse
     host.take(16, 2)
     ping.opened.set()
     wait_until(lambda: not host.copies._neighbors.failures)
@@ -278,7 +278,7 @@ def test_drop_during_the_allocation_of_a_copy_leaves_no_memory(
     host.copies.copy(NAME, wait=0, reserve=True)
     assert allocating.wait(SECONDS)
     host.drop()
-    wait_until(lambda: not neighbor.copies._held._writers)
+    wait_until(lambda: not neighbor.endpoint._held._writers)
     assert not neighbor.store.names()
 
 
@@ -288,7 +288,7 @@ def test_keeper_that_stops_before_its_acknowledgment_costs_only_the_stall_timeou
     run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
     continued = threading.Event()
     monkeypatch.setattr(held_copies, "send_ready", lambda connection: continued.wait(SECONDS))
-    hosts["h0"].copies._stall = 0.05
+    hosts["h0"].endpoint._stall = 0.05
     hosts["h0"].write_snapshot(8, 1)
     assert hosts["h0"].copies.copy(NAME, wait=SECONDS / 2)
     continued.set()
@@ -326,7 +326,7 @@ def test_keeper_with_the_wrong_key_cannot_store_or_drop(
 def test_malformed_request_is_rejected_with_a_reason(hosts: dict[str, Host], message: dict[str, object]) -> None:
     address = hosts["h0"].registry.find("h1")
     assert address is not None
-    with hosts["h0"].copies._connected(address) as connection:
+    with hosts["h0"].endpoint.connected(address) as connection:
         connection.send_message(message)
         reply = connection.receive_message()
     assert reply["ok"] is False and reply["why"]

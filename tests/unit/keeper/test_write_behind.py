@@ -67,7 +67,7 @@ def slow_flush(monkeypatch):
 
 def after_probes(cluster, host, count, action):
     """Calls `action` once a keeper has been asked `count` times whether it is alive."""
-    operations = cluster.hosts[host].copies.listener.operations
+    operations = cluster.hosts[host].endpoint.listener.operations
     answer = operations["has"]
     probes = itertools.count(1)
 
@@ -90,7 +90,7 @@ def test_keeper_that_flushes_for_longer_than_the_timeout_is_alive(cluster, slow_
 def test_frozen_keeper_is_given_up_although_storage_may_take_forever(cluster, slow_flush, monkeypatch):
     manifest = cluster.hand_over(5, "h0")
     holdings = cluster.remote.survey(NAMES)
-    cluster.hosts["h0"].copies.listener.operations["has"] = lambda *_: slow_flush.wait()
+    cluster.hosts["h0"].endpoint.listener.operations["has"] = lambda *_: slow_flush.wait()
     monkeypatch.setattr(remote, "HANDSHAKE_SECONDS", 0.02)
     cluster.remote = RemoteKeepers(cluster.paths, stall=0.02, patience=math.inf)
     with pytest.raises(write_behind.NotStored, match="the keeper on h0 does not respond"):
@@ -161,7 +161,7 @@ def test_another_survivors_state_of_the_step_stays_until_the_newest_is_stored(cl
 
 def test_survey_asks_again_if_the_keepers_gave_up_on_a_paused_controller(cluster, monkeypatch):
     manifest = cluster.hand_over(5, "h0")
-    operations = cluster.hosts["h0"].copies.listener.operations
+    operations = cluster.hosts["h0"].endpoint.listener.operations
     answer = operations["list"]
     monkeypatch.setattr(remote, "HANDSHAKE_SECONDS", 0.0)  # so that any failure counts as slow
     operations["list"] = lambda connection, request: operations.update(list=answer)  # hangs up, once
@@ -304,7 +304,7 @@ def test_keeper_outlasts_a_full_disk_while_the_controller_asks_it(cluster, tmp_p
     cluster.paths.spec.write_text(json.dumps(RunSpec("r", ReplicaSpec(("true",)), cluster="local").to_json()))
     cluster.paths.endpoint.write_text("http://127.0.0.1:1")
     monkeypatch.setattr(server, "address_towards", lambda endpoint: "127.0.0.1")
-    monkeypatch.setattr(server, "Replicator", lambda *_: cluster.hosts["h0"].copies)
+    monkeypatch.setattr(server, "KeeperEndpoint", lambda *_: cluster.hosts["h0"].endpoint)
     monkeypatch.setattr(network.Listener, "start", lambda listener: None)  # it is running
     server.join_network(keeper, cluster.paths, store, "h0", copies=1)
 

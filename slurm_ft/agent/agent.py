@@ -6,8 +6,9 @@ Ranks keep running while the controller is unreachable, and the agents start a n
 The agent and its parts run in one thread, so they need no locks, but any `await` may let a later command overtake an
 earlier one. Whatever may block on the run folder goes to an `IOThread`: a hung file system must not stop heartbeats.
 
-Start reading at `run` and `_handle_command`. controller_link.py has the connection to the controller, attempt.py
-handles what the ranks report, and restart_cleanup.py prepares the node for the next attempt.
+Start reading at `run` and `_handle_command`. controller_link.py has the connection to the controller. attempt_start.py
+starts the ranks, attempt.py handles what they report, and restart_cleanup.py prepares the node for the next attempt.
+attempt_sequence.py keeps the starts and stops in order.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -26,6 +26,8 @@ from typing import cast
 from slurm_ft import env
 from slurm_ft.agent import health_check
 from slurm_ft.agent.attempt import Attempt
+from slurm_ft.agent.attempt_sequence import AttemptSequence
+from slurm_ft.agent.attempt_start import AttemptStart, NodeParts, hang_timeout
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.exit_reports import POSTMORTEM_TIMEOUT, ExitReports
 from slurm_ft.agent.failover import HeadFailover
@@ -33,22 +35,18 @@ from slurm_ft.agent.fencing import fence_when_cut_off
 from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.injection import inject_fault
 from slurm_ft.agent.keeper_requests import KeeperRequests
-from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.layout_reports import LayoutReports
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.agent.mesh_relay import run_relay
 from slurm_ft.agent.network import free_port
-from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.rank_socket import RankSocket
-from slurm_ft.agent.ranks import Exit, Ranks, create_logs
+from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.restart_cleanup import RestartCleanup
-from slurm_ft.agent.sigterm import SigtermHold
-from slurm_ft.agent.slow_start import StartupWatch
-from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
+from slurm_ft.agent.sigterm import RankSigterms, SigtermHold
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.gpu_visibility import bus_ids
@@ -57,7 +55,6 @@ from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.train.world.pins import check_command
 from slurm_ft.util.aio import Tasks, wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
@@ -70,7 +67,6 @@ from slurm_ft.wire.protocol import (
     Confirmed,
     Heartbeat,
     Inject,
-    LauncherStarted,
     LaunchRequest,
     Packet,
     Save,
@@ -123,7 +119,7 @@ class Agent:
         self._time_limit_warned = False
         self._mesh_stop: tuple[str, int] | None = None
         self._sigterm = SigtermHold(link.request_heartbeat, partial(self._shut_down_on_signal, signal.SIGTERM))
-        self._outlived_sigterm: set[int] = set()  # the ranks that have received SIGTERM, and let the agent decide
+        self._rank_sigterms = RankSigterms(self._sigterm, self._spawn)
 
         # The node, across attempts
         self._socket = RankSocket(self._on_packet, self._on_launch_request)
@@ -133,20 +129,27 @@ class Agent:
         self._layout = LayoutReports(self._socket.broadcast, link.request_heartbeat)
         self._keeper = KeeperRequests(self._paths, self._spec, host, link.request_heartbeat)
         self._port_reservation = contextlib.ExitStack()
-        self._to_clear = 0  # the latest attempt that the controller has told this agent to stop
-        self._cleared = 0  # the latest attempt whose ranks and leftovers are gone
 
-        # The current attempt
-        self._attempt = self._new_attempt(0)
-        self._rendezvous: tuple[str, int] = "", 0  # MASTER_ADDR and MASTER_PORT
-        self._launched: LaunchedRanks | None = None
-        self._attachment: AttachmentWatch | None = None
-        self._start_done = asyncio.Event()  # set once the ranks have been started, or their start canceled
-        self._start_done.set()
+        self._attempts = AttemptSequence(self._new_attempt)
+        self._start: AttemptStart | None = None  # that of the current attempt
+
+    @property
+    def _attempt(self) -> Attempt:
+        return self._attempts.current
 
     async def run(self) -> int:
         """Serves the controller until shutdown. Returns the agent's exit code."""
         self._handle_signals()
+        await self._set_up_node()
+        healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
+        if healthy:
+            self._start_serving()
+        code = await self._exit_code
+        await self._close(code)
+        return code
+
+    async def _set_up_node(self) -> None:
+        """Finds the GPUs, starts the Lighthouse's proxy, and creates the parts that depend on them."""
         gpus = await asyncio.to_thread(all_gpus)
         platform = gpus[0].platform if gpus else ""
         self._gpus = bus_ids(os.environ, gpus, platform)
@@ -174,12 +177,19 @@ class Agent:
             bus_ids=self._gpus,
         )
         self._ranks = self._set_up_ranks()
-        healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
-        if healthy:
-            self._start_serving()
-        code = await self._exit_code
-        await self._close(code)
-        return code
+        self._node = NodeParts(
+            spec=self._spec,
+            index=self._index,
+            is_first_of_run=self._global_index == 0,
+            is_resizable=self._resizable,
+            ranks=self._ranks,
+            socket=self._socket,
+            link=self._link,
+            files=self._files,
+            cleanup=self._cleanup,
+            oom=self._oom,
+            spawn=self._spawn,
+        )
 
     def _others_hold_gpu_memory(self) -> bool:
         keeps_live_state = "live" in env.KEEPER_MODES.get(self._spec.replica.keeper, ())
@@ -195,8 +205,8 @@ class Agent:
         ranks.on_exit = self._on_rank_exit
         ranks.attached_pid = self._socket.attached_pid
         if os.environ.get(env.SIGNALS_ALL):
-            ranks.defer_exit = lambda handler: self._spawn(self._unless_preempted(handler))
-            ranks.has_own_sigterm = lambda rank: self._sigterm.is_preempted and rank not in self._outlived_sigterm
+            ranks.defer_exit = self._rank_sigterms.unless_preempted
+            ranks.has_own_sigterm = self._rank_sigterms.has_own_sigterm
         return ranks
 
     def _start_serving(self) -> None:
@@ -282,7 +292,7 @@ class Agent:
                 "step_id": os.environ.get("SLURM_STEP_ID", ""),
                 "agent_pid": os.getpid(),
                 "attempt": self._attempt.number,
-                "meet": self._rendezvous,
+                "meet": self._start.rendezvous if self._start else ("", 0),
                 "gpus": self._gpus,
                 "health_check": bool(self._spec.host.health_check),
                 "first": self._link.outbox.first,
@@ -295,21 +305,16 @@ class Agent:
     # The ranks
 
     def _on_launch_request(self, connection: socket.socket, request: LaunchRequest) -> None:
-        if self._launched is None:
+        if self._start is None:
             connection.close()
         else:
-            self._spawn(self._launched.serve(connection, request))
-
-    def _on_launcher_started(self, report: LauncherStarted) -> None:
-        if report["stage"] and self._resizable:
-            self._attempt.set_ranks_per_host(report["ranks_per_host"])
-        self._link.report(report)
+            self._spawn(self._start.launched.serve(connection, request))
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
         """Has the current attempt report a rank's exit. `Ranks` calls this as its `on_exit`."""
         rank_exit = self._attempt.on_exit(rank_exit)
-        if self._attachment is not None:
-            self._attachment.on_exit()
+        if self._start is not None:
+            self._start.on_rank_exit()
         self._spawn(self._report_exit(self._attempt, rank_exit))
 
     async def _report_exit(self, attempt: Attempt, rank_exit: Exit) -> None:
@@ -344,50 +349,18 @@ class Agent:
         self._link.request_heartbeat()
 
     def _on_rank_sigterm(self, rank: int) -> None:
-        """Tells a rank that has received SIGTERM to die, unless the signal announces a preemption."""
-        attempt = self._attempt
+        let_die = partial(self._let_die, self._attempt, rank)
+        self._rank_sigterms.on_question(rank, let_die, is_stopping=self._ranks.clearing)
 
-        def let_die() -> None:
-            if attempt is self._attempt:
-                self._socket.send(rank, {"type": "die"})
-
-        self._outlived_sigterm.add(rank)
-        if self._ranks.clearing:
-            let_die()
-        else:
-            self._spawn(self._unless_preempted(let_die))
-
-    async def _unless_preempted(self, action: Callable[[], None]) -> None:
-        if not await self._sigterm.is_preemption():
-            action()
+    def _let_die(self, attempt: Attempt, rank: int) -> None:
+        if attempt is self._attempt:
+            self._socket.send(rank, {"type": "die"})
 
     async def _provide_keeper(self, rank: int, attempt: int, lasting: bool) -> None:
         """Answers a rank that asks for the socket of the node's keeper, which may have to start first."""
         path = await self._keeper.get(lasting)
         if attempt == self._attempt.number:
             self._socket.send(rank, {"type": "keeper", "path": path or "", "lasting": lasting})
-
-    def _warn(self, attempt: int, key: str, text: str) -> None:
-        self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": key, "text": text})
-
-    def _watch_attachment(self, attempt: int) -> None:
-        """Arranges for a warning if the attempt trains without slurm-ft's hooks."""
-        if self._spec.roles:  # the ranks of a Monarch job train nothing themselves
-            return
-        if not self._spec.replica.hooks:
-            self._warn(attempt, WARNING_KEY, NO_HOOKS)
-            return
-        if self._attachment is not None:
-            self._attachment.cancel()
-        self._attachment = AttachmentWatch(
-            task=lambda: self._ranks.command_pids.get(0),
-            connected=self._socket.pids,
-            connections=lambda: self._socket.hellos,
-            trains=lambda: self._socket.ever_trained or self._attempt.aggregator.trained,
-            warn=partial(self._warn, attempt, WARNING_KEY),
-            on_training=self._attempt.protection.on_unattached,
-        )
-        self._spawn(self._attachment.run())
 
     # The node's health
 
@@ -460,9 +433,8 @@ class Agent:
 
     def _count_running_ranks(self) -> int | None:
         """Returns how many ranks are running, or None while the controller must not rely on that number."""
-        is_starting = not self._start_done.is_set()
         launcher_may_add_ranks = self._resizable and bool(self._ranks)
-        if is_starting or launcher_may_add_ranks or self._attempt.unreported_exits:
+        if self._attempts.is_starting or launcher_may_add_ranks or self._attempt.unreported_exits:
             return None
         return len(self._ranks.numbers)
 
@@ -563,7 +535,7 @@ class Agent:
         self._attempt.request_checkpoint(message["id"])
 
     async def _inject_when_started(self, message: Inject) -> None:
-        await self._start_done.wait()
+        await self._attempts.wait_for_start()
         report = await inject_fault(message, self._ranks, self._socket, lambda: self._attempt)
         self._link.report(report)
 
@@ -572,7 +544,7 @@ class Agent:
         refusal = message.get("refusal", "")
         if not await self._proxy.is_current(message["received"]):
             refusal = "the quorum may have come from a replaced Lighthouse"
-        elif self._to_clear >= self._attempt.number:  # a frozen rank wakes up for its stack dump
+        elif not self._attempts.is_wanted(self._attempt):  # a frozen rank wakes up for its stack dump
             refusal = "this attempt has failed"
         is_controllers_refusal = refusal == message.get("refusal")
         wait = message.get("wait", False) and is_controllers_refusal  # this node's own refusals are never lifted
@@ -581,85 +553,25 @@ class Agent:
     # Starting an attempt
 
     def _start_attempt(self, message: Start) -> None:
-        """Plans this node's ranks for a new attempt, and starts them in the background."""
-        attempt = message["attempt"]
-        if attempt <= self._attempt.number:  # a duplicate from a restarted controller
+        """Makes a new attempt the current one, and starts its ranks in the background."""
+        if message["attempt"] <= self._attempt.number:  # a duplicate from a restarted controller
             return
         self._link.heartbeat_interval = message["every"]
-        self._attempt = self._new_attempt(attempt)
+        attempt = self._attempts.begin(message["attempt"])
         if seconds := message.get("links_down", {}).get(self._host):
-            self._attempt.take_link_down(seconds)
-        self._outlived_sigterm.clear()
-        self._start_done.clear()
-        self._rendezvous = message["first_host"], message["port"]
-        use_keeper = message["kept"]
-        self._keeper.allowed = use_keeper
-        settings = attempt, *self._rendezvous, use_keeper, message.get("given_up_step")
-        plans = self._planner.plans(*settings)
-        replan = partial(self._planner.launched_plans, *settings)
-        self._launched = LaunchedRanks(
-            attempt, self._index, self._ranks, plans, replan, self._files, self._on_launcher_started
-        )
-        if self._global_index == 0:  # the other nodes run the same command
-            if attempt == 1:
-                self._spawn(self._launched.watch_for_unpatched())
-            self._watch_attachment(attempt)
-        self._spawn(self._start_ranks(attempt, plans))
-
-    async def _start_ranks(self, attempt: int, plans: list[RankPlan]) -> None:
-        """Starts the ranks once their log files can be opened.
-
-        The files are opened in a thread, so that a hung file system cannot block the event loop. On a full disk the
-        ranks start without logs.
-        """
-        with contextlib.suppress(OSError):
-            await self._files.do(partial(create_logs, plans))
-            await self._check_pinned_files(attempt, plans[0])
-        if self._ranks:  # left from an attempt that the previous controller did not record before it died
-            await self._ranks.clear(self._spec.policy.kill_grace)
-        await self._cleanup.before_start(attempt, is_swept=self._cleared == attempt - 1)
-        self._oom.reset()
-        # Commands may have arrived meanwhile.
-        still_wanted = attempt == self._attempt.number and self._to_clear < attempt
-        if still_wanted:
-            self._ranks.start(plans)
-            self._watch_startup(self._attempt)
-        self._start_done.set()
-
-    async def _check_pinned_files(self, attempt: int, plan: RankPlan) -> None:
-        """Reports the warnings about the command's pinned files, on the replica's first node."""
-        if self._index != 0 or not plan.environment[env.PINNED]:
-            return
-        warnings = await self._files.do(partial(check_command, self._spec.replica.command, plan.environment))
-        for key, text in warnings.items():
-            self._warn(attempt, key, text)
-
-    def _watch_startup(self, attempt: Attempt) -> None:
-        def attached_ranks() -> list[int]:
-            all_attached = set(self._ranks.numbers) <= set(self._socket.ranks())
-            return list(self._ranks.command_pids.values()) if all_attached else []
-
-        attempt.startup = StartupWatch(
-            timeout=self._spec.policy.startup_timeout or startup_limit(self._hang_timeout),
-            pids=attached_ranks,
-            is_starting=lambda: attempt is self._attempt and not attempt.aggregator.is_past_startup,
-            has_trained=lambda: attempt.aggregator.trained,
-            socket=self._socket,
-            is_between_trainings=lambda: attempt.is_between_trainings,
-            sends_heartbeats=lambda: attempt.finishing.sends_heartbeats,
-        )
-        self._spawn(attempt.startup.run())
+            attempt.take_link_down(seconds)
+        self._rank_sigterms.on_new_attempt()
+        self._keeper.allowed = message["kept"]
+        if self._start is not None:
+            self._start.on_replaced()
+        self._start = AttemptStart(self._node, self._attempts, self._planner, message)
+        self._start.begin()
 
     def _watch_finishing(self, attempt: Attempt) -> None:
         if attempt.finishing.is_started:
             return
         attempt.finishing.is_started = True
-        self._spawn(attempt.finishing.run(self._hang_timeout, is_current=lambda: attempt is self._attempt))
-
-    @property
-    def _hang_timeout(self) -> float:
-        """The run's `hang_after`, or its default if the detection of hangs is off."""
-        return self._spec.policy.hang_after or HANG_AFTER
+        self._spawn(attempt.finishing.run(hang_timeout(self._spec), is_current=lambda: attempt is self._attempt))
 
     # Stopping the ranks
 
@@ -668,7 +580,7 @@ class Agent:
 
         A restarted controller may repeat the command. Such a late duplicate must not stop the next attempt's ranks.
         """
-        self._to_clear = max(self._to_clear, attempt)
+        self._attempts.request_clear(attempt)
         if attempt == self._attempt.number:
             self._attempt.report_dying_ranks()
             if hangs or self._attempt.positions.follows_timeout:
@@ -686,7 +598,7 @@ class Agent:
             return
         with contextlib.suppress(TimeoutError):  # the job log does not return to an earlier attempt
             await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
-        self._cleared = attempt
+        self._attempts.end_clear(attempt)
         self._report_cleared(attempt, leftovers)
 
     def _report_cleared(self, attempt: int, leftovers: list[str]) -> None:

@@ -10,7 +10,8 @@ and the death of a wrapper does not end the program behind it at once (ranks.py)
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 ANSWER_TIMEOUT = 15.0
 """Seconds after which the agent shuts down without an answer. It leaves half of Slurm's default KillWait."""
@@ -70,3 +71,41 @@ class SigtermHold:
     async def wait(self) -> None:
         """Waits for the answer, if one is pending."""
         await self._answered.wait()
+
+
+class RankSigterms:
+    """Decides what becomes of the ranks that Slurm has signaled too. Only in a preemption do they live on.
+
+    `spawn` runs a coroutine in the background.
+    """
+
+    def __init__(self, hold: SigtermHold, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
+        self._hold = hold
+        self._spawn = spawn
+        self._asked: set[int] = set()  # the ranks that have received SIGTERM, and let the agent decide
+
+    def on_new_attempt(self) -> None:
+        self._asked.clear()
+
+    def on_question(self, rank: int, let_die: Callable[[], None], is_stopping: bool) -> None:
+        """Lets a rank die that has received SIGTERM, unless the signal announces a preemption.
+
+        If the agent itself `is_stopping` the ranks, there is no reason to wait for.
+        """
+        self._asked.add(rank)
+        if is_stopping:
+            let_die()
+        else:
+            self.unless_preempted(let_die)
+
+    def has_own_sigterm(self, rank: int) -> bool:
+        """Returns whether the rank has got the SIGTERM of a preemption, and has not left the decision to the agent."""
+        return self._hold.is_preempted and rank not in self._asked
+
+    def unless_preempted(self, action: Callable[[], None]) -> None:
+        """Runs `action` later, once it is clear that no preemption has begun."""
+        self._spawn(self._run_unless_preempted(action))
+
+    async def _run_unless_preempted(self, action: Callable[[], None]) -> None:
+        if not await self._hold.is_preemption():
+            action()

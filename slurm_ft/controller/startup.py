@@ -112,7 +112,7 @@ class SessionStartup:
     def restore(self, history: History) -> bool:
         """Restores the list of checkpoints. If this session has already started, restores it too and returns True."""
         same_session = history.session == self.session
-        self.dispatcher.write_behind.index = history.jit
+        self.dispatcher.write_behind.states.restore(history.jit)
         for event in history.saves_in(str(self.paths.root)):
             if same_session and event.t >= history.state.started:
                 self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json

@@ -19,7 +19,8 @@ from typing import TypeVar
 
 from slurm_ft import optional
 from slurm_ft.controller.checkpoints.held_states import Write, write_patience
-from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
+from slurm_ft.controller.checkpoints.keeper_writes import describe
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.tasks import Spawn
@@ -83,7 +84,7 @@ class MemoryRelease:
 
         for manifest in found.stored:  # the ranks have reported a replicated state when they handed it over
             if manifest.replica == replica.id and manifest.is_sharded:
-                background.record_result(manifest, complete=True, seconds=0.0)
+                background.states.record_result(manifest, complete=True, seconds=0.0)
         for manifest in found.unstored:
             if manifest.replica == replica.id:
                 await self._store(manifest)
@@ -101,7 +102,7 @@ class MemoryRelease:
 
     async def _store(self, manifest: Manifest) -> None:
         """Waits for the write. A state that storage does not take is given up: with it, the job might never finish."""
-        write = self.background.writes.get(manifest.training)
+        write = self.background.writes.latest.get(manifest.training)
         if write is None:
             return
         if write.is_running:
@@ -114,9 +115,9 @@ class MemoryRelease:
         if write.place is None:
             write.cancel()
             error = write.error or "the write has stalled"
-            self.background.record_result(manifest, complete=False, lost=True, released=True, error=error)
+            self.background.states.record_result(manifest, complete=False, lost=True, released=True, error=error)
         elif manifest.is_sharded:
-            self.background.record_result(manifest, complete=True, seconds=write.seconds)
+            self.background.states.record_result(manifest, complete=True, seconds=write.seconds)
 
     def _has_stalled(self, write: Write) -> bool:
         return time.monotonic() - write.active_at > write_patience(self.policy)

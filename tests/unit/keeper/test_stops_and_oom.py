@@ -92,17 +92,20 @@ def test_last_snapshot_of_running_ranks_is_stored_once_when_time_is_short(cluste
 
     async def main():
         await background.start_writes()
-        assert not background.writes
+        assert not background.writes.latest
         background.hurry()
         await background.start_writes()
-        wait_until(lambda: not background.writes[manifest.training].is_running)
+        wait_until(lambda: not background.writes.latest[manifest.training].is_running)
         background.check()
         cluster.snapshot(8, 0)
         cluster.snapshot(8, 1)
         await background.start_writes()
 
     asyncio.run(main())
-    assert background.writes[manifest.training].manifest == manifest and jit_files.is_stored(cluster.places, manifest)
+    assert background.writes.latest[manifest.training].manifest == manifest
+    assert jit_files.is_stored(
+        cluster.places, manifest
+    )
     assert "step 7" in events[0].data["text"] and "later steps will be repeated" in events[0].data["text"]
 
 

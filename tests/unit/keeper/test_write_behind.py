@@ -284,7 +284,7 @@ def test_failed_background_write_is_tried_again_and_reported_once(cluster, full,
             if has_room:
                 full.clear()
             await background.start_writes()
-            wait_until(lambda: not background.writes[manifest.training].is_running)
+            wait_until(lambda: not background.writes.latest[manifest.training].is_running)
             background.check()
 
     asyncio.run(main())

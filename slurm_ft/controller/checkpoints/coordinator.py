@@ -9,8 +9,9 @@ from typing import Any
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.checkpoints.collector import Collector
-from slurm_ft.controller.checkpoints.hung_writes import HungWrites, StalledWrites
+from slurm_ft.controller.checkpoints.hung_writes import HungWrites
 from slurm_ft.controller.checkpoints.schedule import Schedule
+from slurm_ft.controller.checkpoints.stalled_writes import StalledWrites
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.checkpoints import Index

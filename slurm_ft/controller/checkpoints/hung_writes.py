@@ -4,31 +4,21 @@ A write is *overdue* after the longest of the `save` timeout, ten times `--hang-
 recent checkpoints. Its replica is restarted as hung, and the limit doubles in case the storage is merely slow. The run
 logs a note instead if no peer trains with the same state, if the script's own code writes, or with `--hang-after 0`.
 
-During a stop, a write is *stalled* if a rank's storage has taken no data for the longest of a third of `--save-within`,
-the duration of recent checkpoints, and the time for which the write had advanced. That may be the stop's write or an
-earlier write. Without a stop, `--hang-after` replaces the first of these times. The stalled replica is killed only if
-it is blocked in the write while its peers wait for a quorum, or if a peer has written the final model.
+stalled_writes.py handles the writes of a stop and of the final model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable
 
-from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.save_requests import save_request
-from slurm_ft.core import holders, saves
-from slurm_ft.core.checkpoints import SHARED, Index
+from slurm_ft.core import holders
+from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.event_data import RecordEvent
-from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.request_ids import BY_REPLICA, named_writer
+from slurm_ft.core.events import Kind
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.timeouts import GRACE_FACTOR
-
-QUORUM_WAIT = 8.0
-"""Seconds for the peers to go on without a replica that is blocked in its write."""
 
 
 class HungWrites:
@@ -71,120 +61,3 @@ class HungWrites:
             return False
         peer_trains = any(peer.state is State.TRAINING and peer.id != writer.id for peer in state.replicas)
         return peer_trains and not holders.is_last_holder(writer, state)
-
-
-@dataclass
-class StalledWrites:
-    """Starts a second writer beside one that makes no progress, at a stop and for the final model.
-
-    The first one goes on, because it may only be slow, and the first to finish counts. Ranks report their waits only
-    for writes that may overlap (train/recovery/drafts.py), so URLs and a script's own writes never get here.
-    """
-
-    policy: Policy
-    index: Index
-    supervisor: Supervisor
-    waits_for_quorum: Callable[[Replica], bool]
-    _stalled: list[Event] = field(default_factory=list)  # their starts
-
-    def replicas(self) -> set[int | None]:
-        """Returns the replicas that are still in a write which has stalled."""
-        state = self.supervisor.state
-        return {write.replica for write in state.writes.active(state.running) if write in self._stalled}
-
-    def on_wait(self, number: int, attempt: int, seconds: float, now: float) -> None:
-        """Marks the write of replica `number` as stalled if a rank has waited too many `seconds` for the storage."""
-        state = self.supervisor.state
-        has_peers = state.uses_torchft and len(state.replicas) > 1
-        if not has_peers or number not in state.running:
-            return
-        stalled = self.replicas()
-        # With more, the file server itself has stalled, and further writers would only add to its load.
-        if number in stalled or len(stalled) >= saves.MAX_REPEATS:
-            return
-        writes = state.writes.active({number: attempt})
-        if writes and seconds > self._patience(now - writes[0].t):
-            self._stalled.append(writes[0])
-            self.supervisor.note(f"replica {number}: its write has made no progress for {seconds:.0f} s")
-
-    def _patience(self, age: float) -> float:
-        """Returns for how long a write that began `age` seconds ago may make no progress.
-
-        That is at least as long as a whole write usually takes, and as long as this one had advanced before.
-        """
-        policy = self.policy
-        if self.supervisor.state.stop:
-            least = policy.save_within / 3  # a stop allows for three writes, so this leaves time for the second writer
-        elif policy.hang_after:
-            least = policy.hang_after
-        else:
-            least = policy.save_timeout
-        usual = SaveTime(policy, self.index, syncs_early=False).write_seconds
-        return max(least, usual, age / 2)
-
-    def check(self, now: float) -> None:
-        state = self.supervisor.state
-        has_final_model = bool(state.writes.final_writer) and not state.writes.final_error
-        if has_final_model and (state.left or state.training_is_finished):
-            self._fail(state.replicas, "a peer has written the final model")
-        elif state.stop and state.save and self._is_affected(state.save):
-            self._check_stop(state.save, now)
-        elif self.policy.hang_after and self.replicas():  # the peers' own timeouts would end the last healthy holders
-            self._free_quorum()
-
-    def _is_affected(self, save: saves.PendingSave) -> bool:
-        """Returns whether a write has stalled, or the request has already been passed to another writer."""
-        return bool(self.replicas()) or BY_REPLICA in save.id
-
-    def _peers(self) -> list[Replica]:
-        """Returns the replicas that have the state and whose writes have not stalled."""
-        stalled = self.replicas()
-        return [peer for peer in self.supervisor.state.replicas if peer.is_donor and peer.id not in stalled]
-
-    def _check_stop(self, save: saves.PendingSave, now: float) -> None:
-        """Ends the request of a stop once any writer has finished. Until then, sees to it that a peer writes."""
-        newest = self.index.newest(SHARED)
-        if newest and newest.id and save.id.startswith(newest.id):
-            outcome = saves.SaveResult(True, "written although a replica's write had stalled", newest.step, newest.path)
-            self.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome.data)
-            return
-        peers = self._peers()
-        if not self.replicas() or not peers:
-            return
-        if any(self.supervisor.state.is_writing(peer) for peer in peers):
-            return
-        named = named_writer(save.id)
-        is_pending = any(peer.id == named and save.awaits(peer.id) for peer in peers)
-        if not is_pending and save.repeats <= saves.MAX_REPEATS:
-            self._ask_another_writer(save, peers, now)
-        elif now - save.began > QUORUM_WAIT:
-            self._free_quorum()
-
-    def _ask_another_writer(self, save: saves.PendingSave, peers: list[Replica], now: float) -> None:
-        """Repeats the request, and names the most promising of `peers` as its writer."""
-        state = self.supervisor.state
-        named = named_writer(save.id)
-        recent = max(peer.sync_steps for peer in peers) - 1  # the report of a commit may be on its way
-
-        def drawbacks(peer: Replica) -> tuple[bool, bool, bool]:
-            return peer.id in state.writes.failed, peer.id == named, peer.sync_steps < recent
-
-        best = min(peers, key=drawbacks)
-        request = save_request(state, save.why, round(save.due - now, 1))
-        request |= {"id": f"{save.id}{BY_REPLICA}{best.id}", "repeats": save.repeats + 1}
-        self.supervisor.record(Kind.SAVE_REQUESTED, **request)
-
-    def _free_quorum(self) -> None:
-        """Fails the replicas that are blocked in a stalled write, if all their peers wait for a quorum."""
-        state = self.supervisor.state
-        peers = self._peers()
-        if peers and all(map(self.waits_for_quorum, peers)):
-            blocked = [each for each in state.replicas if each.writing and not holders.is_last_holder(each, state)]
-            self._fail(blocked, "its peers wait for it")
-
-    def _fail(self, candidates: Iterable[Replica], why: str) -> None:
-        stalled = self.replicas()
-        for each in candidates:
-            if each.id in stalled:
-                what = f"hang: its write makes no progress, and {why}"
-                self.supervisor.record(Kind.RANK_FAILED, each.id, attempt=each.attempt, rank=None, what=what, hung=True)

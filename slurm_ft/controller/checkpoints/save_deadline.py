@@ -1,27 +1,22 @@
 """Extends the time for a requested checkpoint while the ranks make progress, as far as the job's time limit allows.
 
 save_budget.py knows that limit, and how much of the time the keepers need. If the ranks have not saved when only that
-much is left, the keepers begin with the last snapshot.
+much is left, the keepers begin with the last snapshot. stop_times.py computes the deadlines.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from slurm_ft.controller.checkpoints.save_budget import MIN_STORE_SECONDS, SaveBudget
+from slurm_ft.controller.checkpoints.stop_times import StopTimes
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME, PendingSave, outcome
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
-from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.launch.clusters import backend_of
-
-KILL_WAIT = 30.0
-"""Slurm's default for the seconds between SIGTERM and SIGKILL."""
 
 
 @dataclass
@@ -42,66 +37,69 @@ class SaveDeadline:
     def _state(self) -> RunState:
         return self.stopper.supervisor.state
 
+    @property
+    def _times(self) -> StopTimes:
+        return StopTimes(self.spec, self._state, self.budget.limit or None, self.stopper.preemption)
+
     def endangers_requeue(self) -> bool:
         """Returns whether it is so late that the job may no longer be able to requeue itself.
 
-        Until then, a just-in-time checkpoint may use the ranks' grace period. Slurm itself requeues a preempted job
-        that takes too long.
+        Until then, a just-in-time checkpoint may use the ranks' grace period.
         """
-        must_requeue = self._state.stop_code == EXIT_TRY_AGAIN and self.stopper.preemption is None
-        if not must_requeue or not self.budget.limit:
-            return False
-        return self.clock() > self.budget.limit + self.spec.policy.stop_grace
-
-    def check(self) -> None:
-        """Ends, shortens or extends the open request, as the remaining time and the ranks' progress require."""
-        now = self.clock()
-        if self.endangers_requeue() and any(replica.jit.writing for replica in self._state.replicas):
-            self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
-        if self._urgent_since is None and self._is_urgent():
-            self._urgent_since = now
-        self._leave_time_for_keepers(now)
-        save = self._state.save
-        if save and self._waits_in_vain(save):
-            self.stopper.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome(save, collective=True).data)
-        if self._must_save_just_in_time(now):
-            self._cut_short(now)
-        elif self.spec.policy.extends_saves and not self.stopper.hurried:
-            self._extend(now)
-
-    def _cut_short(self, now: float) -> None:
-        save = self._state.save
-        if save and save.due > now + 1.0:
-            self.stopper.supervisor.record(Kind.SAVE_EXTENDED, id=save.id, within=0.0)
-
-    def _extend(self, now: float) -> None:
-        """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
-        self.budget.estimate.sample(self.training.progress.replicas.items(), now)
-        save = self._state.save
-        if save is None or save.due - now > self.spec.policy.save_within / 2:
-            return
-        due = min(self.budget.estimate.deadline(self._state, now), self._latest_extension())
-        if due > max(now, save.due) + 1.0:
-            self.stopper.supervisor.record(Kind.SAVE_EXTENDED, id=save.id, within=round(due - now, 1))
-
-    def _latest_extension(self) -> float:
-        """Returns the Unix time beyond which no request may be extended."""
-        preemption = self.stopper.preemption
-        if preemption is not None:
-            return preemption.grace_ends or math.inf
-        if self.budget.limit:
-            return self.budget.limit
-        # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
-        is_signaled = self._state.stop_code == EXIT_TRY_AGAIN and not self._state.giving_up
-        if is_signaled and backend_of(self.spec.cluster).has_time_limit:
-            return 0.0
-        return math.inf
+        return self.clock() > self._times.requeue_by
 
     def check_if_overdue(self) -> None:
         """Makes up for checks that were missed in a failover or a pause, before a decision ends the request."""
         save = self._state.save
         if save is not None and save.due < self.clock() + 1.0:
             self.check()
+
+    def check(self) -> None:
+        """Ends, shortens or extends the open request, as the remaining time and the ranks' progress require.
+
+        A step may record events that end the request, so each one reads the state anew.
+        """
+        now = self.clock()
+        self._protect_requeue()
+        self._notice_urgency(now)
+        self._leave_time_for_keepers(now)
+        self._end_vain_wait()
+        if self._must_save_just_in_time(now):
+            self._cut_short(now)
+        elif self.spec.policy.extends_saves and not self.stopper.hurried:
+            self._extend(now)
+
+    def _protect_requeue(self) -> None:
+        if self.endangers_requeue() and any(replica.jit.writing for replica in self._state.replicas):
+            self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
+
+    def _notice_urgency(self, now: float) -> None:
+        if self._urgent_since is None and self._times.is_urgent:
+            self._urgent_since = now
+
+    def _leave_time_for_keepers(self, now: float) -> None:
+        """Has the keepers begin to write when the time of a stop runs short.
+
+        Also ends the wait for a snapshot, but not before half of the time is over. A checkpoint may take all of it.
+        """
+        supervisor = self.stopper.supervisor
+        state = supervisor.state
+        end = self._times.store_by(self._urgent_since)
+        if now < end - max(MIN_STORE_SECONDS, self.budget.store_seconds()):
+            return
+        self.on_time_is_short()
+        began = self._urgent_since or now
+        half_time = (began + end) / 2
+        if state.save is None or now < half_time:
+            return
+        for number in state.awaited_snapshots:
+            request = {"id": state.save.id, "attempt": state.replicas[number].attempt}
+            supervisor.record(Kind.SAVE_PAUSED, number, **request, step=None, error=NO_SNAPSHOT_IN_TIME)
+
+    def _end_vain_wait(self) -> None:
+        save = self._state.save
+        if save and self._waits_in_vain(save):
+            self.stopper.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome(save, collective=True).data)
 
     def _waits_in_vain(self, save: PendingSave) -> bool:
         """Returns whether a stop has its checkpoint, and lacks only the answers of replicas that were left out."""
@@ -121,47 +119,26 @@ class SaveDeadline:
         is_stalled = is_behind and has_had_time_to_report and not state.is_writing(replica)
         return is_stalled or self.training.progress.is_left_out(replica)
 
-    def _is_urgent(self) -> bool:
-        """Returns whether the run is stopping, and a time limit or a preemption will end its job."""
-        has_deadline = self.stopper.preemption is not None or bool(self.budget.limit)
-        return bool(self._state.stop) and has_deadline
-
-    def _end_of_stop(self) -> float:
-        """Returns when the state must be in storage, or infinity if the run is not stopping or has no limit."""
-        if self._urgent_since is None or not self._is_urgent():
-            return math.inf
-        preemption = self.stopper.preemption
-        end = self.budget.limit + self.spec.policy.stop_grace if self.budget.limit else math.inf
-        if preemption is None:
-            return end
-        if preemption.grace_ends and preemption.grace_ends > self._urgent_since:
-            return min(end, preemption.grace_ends)
-        return min(end, self._urgent_since + KILL_WAIT)
-
     def _must_save_just_in_time(self, now: float) -> bool:
         """Returns whether the request must end now, so that the keepers can store a large replicated state in time.
 
         They get that state only once the request has ended. All nodes then write it together.
         """
         seconds = self.budget.store_seconds()
-        is_late = now >= self._end_of_stop() - seconds - MIN_STORE_SECONDS
+        is_late = now >= self._times.store_by(self._urgent_since) - seconds - MIN_STORE_SECONDS
         return seconds > MIN_STORE_SECONDS and is_late and self.budget.can_save_just_in_time()
 
-    def _leave_time_for_keepers(self, now: float) -> None:
-        """Has the keepers begin to write when the time of a stop runs short.
+    def _cut_short(self, now: float) -> None:
+        save = self._state.save
+        if save and save.due > now + 1.0:
+            self.stopper.supervisor.record(Kind.SAVE_EXTENDED, id=save.id, within=0.0)
 
-        Also ends the wait for a snapshot, but not before half of the time is over. A checkpoint may take all of it.
-        """
-        supervisor = self.stopper.supervisor
-        state = supervisor.state
-        end = self._end_of_stop()
-        if now < end - max(MIN_STORE_SECONDS, self.budget.store_seconds()):
+    def _extend(self, now: float) -> None:
+        """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
+        self.budget.estimate.sample(self.training.progress.replicas.items(), now)
+        save = self._state.save
+        if save is None or save.due - now > self.spec.policy.save_within / 2:
             return
-        self.on_time_is_short()
-        began = self._urgent_since or now
-        half_time = (began + end) / 2
-        if state.save is None or now < half_time:
-            return
-        for number in state.awaited_snapshots:
-            request = {"id": state.save.id, "attempt": state.replicas[number].attempt}
-            supervisor.record(Kind.SAVE_PAUSED, number, **request, step=None, error=NO_SNAPSHOT_IN_TIME)
+        due = min(self.budget.estimate.deadline(self._state, now), self._times.latest_extension)
+        if due > max(now, save.due) + 1.0:
+            self.stopper.supervisor.record(Kind.SAVE_EXTENDED, id=save.id, within=round(due - now, 1))

@@ -103,9 +103,7 @@ def test_last_snapshot_of_running_ranks_is_stored_once_when_time_is_short(cluste
 
     asyncio.run(main())
     assert background.writes.latest[manifest.training].manifest == manifest
-    assert jit_files.is_stored(
-        cluster.places, manifest
-    )
+    assert jit_files.is_stored(cluster.places, manifest)
     assert "step 7" in events[0].data["text"] and "later steps will be repeated" in events[0].data["text"]
 
 

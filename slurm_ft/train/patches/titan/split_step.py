@@ -7,9 +7,11 @@ It can also `clip` ahead of the update, which repeats the call that the last upd
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -25,107 +27,177 @@ Prepare = Callable[[dict[str, Any]], None]
 
 
 class _PassesDone(Exception):
-    pass
+    """Leaves train_step() after its last backward pass."""
+
+
+@dataclass
+class _Metrics:
+    """What the passes in the current gradient have returned, for torchtitan's log."""
+
+    results: list[Any] = field(default_factory=list)
+    are_usable: bool = True  # a `Prepare` may change what they are divided by
+
+
+class _Call(abc.ABC):
+    """One call of the stock train_step(), whose passes it takes over.
+
+    torchtitan zeroes the gradients and resets its metrics before its first pass, or as a part of it. A call that
+    `continues` the work of an earlier one skips both.
+    """
+
+    def __init__(self, passes: int, continues: bool) -> None:
+        self.passes = passes
+        self._continues = continues
+        self._has_passed = False
+
+    @property
+    def skips_zeroing(self) -> bool:
+        return self._continues and not self._has_passed
+
+    def on_pass(self, original: Any, batch: dict[str, Any]) -> Any:
+        """Takes the place of forward_backward_step(), which is `original`."""
+        result = self._run_pass(original, batch)
+        self._has_passed = True
+        return result
+
+    @abc.abstractmethod
+    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any: ...
+
+
+class _ComputeCall(_Call):
+    """Runs the passes, collects their losses and results, and leaves before the update."""
+
+    def __init__(self, passes: int, continues: bool, prepare: Prepare | None, metrics: _Metrics) -> None:
+        super().__init__(passes, continues)
+        self._prepare = prepare
+        self._metrics = metrics
+        self.losses: list[torch.Tensor] = []
+
+    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any:
+        if self._prepare is not None:
+            self._prepare(batch)
+        result = original(**batch)
+        self._metrics.results.append(result.detach() if torch.is_tensor(result) else result)
+        loss = getattr(result, "loss", result).detach()
+        if isinstance(loss, DTensor):
+            loss = loss.to_local()
+        self.losses.append(loss.sum())
+        if len(self.losses) == self.passes or upstream.ALL_PASSES_AT_ONCE:
+            raise _PassesDone
+        return result
+
+
+class _UpdateCall(_Call):
+    """Computes nothing. Its first pass returns the whole loss and the others zero, since torchtitan adds them up."""
+
+    def __init__(self, passes: int, trainer: Any, loss: torch.Tensor, metrics: _Metrics) -> None:
+        super().__init__(passes, continues=True)
+        self._trainer = trainer
+        self._losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
+        self._metrics = metrics
+
+    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any:
+        metrics = self._metrics
+        return upstream.pass_result(self._trainer, next(self._losses), metrics.results, has_metrics=metrics.are_usable)
+
+
+class _EarlyClipping:
+    """Clips ahead of the update. Only train_step() knows the arguments, so it repeats the call of the last update."""
+
+    def __init__(self) -> None:
+        self._last_call: Callable[[], torch.Tensor] | None = None
+        self._norm: torch.Tensor | None = None  # of this step's gradient, if it is clipped already
+
+    def begin_step(self) -> None:
+        self._norm = None
+
+    def clip_now(self) -> None:
+        if self._last_call is not None:
+            self._norm = self._last_call()
+
+    def clip_in_update(self, original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Takes the place of torchtitan's clipping, which is `original`. Returns the gradient's norm."""
+        self._last_call = partial(original, *args, **kwargs)
+        if self._norm is not None:
+            return self._norm
+        return self._last_call()
 
 
 class SplitStep:
-    """`train_step` is the stock method of `trainer`. The caller zeroes the gradients."""
+    """`train_step` is the stock method of `trainer`. The caller zeroes the gradients, and then calls `forget_passes`.
+
+    A training step is `begin`, any number of `compute`, optionally `clip`, and `update`.
+    """
 
     def __init__(self, trainer: Any, train_step: Callable[[Iterator[Any]], None]) -> None:
         self._trainer = trainer
         self._train_step = train_step
-        self._on_pass: Callable[..., Any] | None = None
-        self._batches: list[Any] = []
-        self._results: list[Any] = []  # of all passes of this step
-        self._is_prepared = False
-        self._continuing = False
-        self._last_clipping: Callable[[], torch.Tensor] | None = None
-        self._norm: torch.Tensor | None = None  # of a gradient that is clipped already
+        self._clipping = _EarlyClipping()
+        self._metrics = _Metrics()
+        self._batches: list[Any] = []  # of this step's last `compute`; train_step() reads them again in the update
+        self._active: _Call | None = None
         with applying("split_step"):
             wrap("split_step", trainer, "forward_backward_step")(self._forward_backward)
-            wrap("split_step", trainer.optimizers, "zero_grad")(self._unless_continuing)
+            wrap("split_step", trainer.optimizers, "zero_grad")(self._zero_unless_skipped)
             if hasattr(trainer.metrics_processor, "reset"):
-                wrap("split_step", trainer.metrics_processor, "reset")(self._unless_continuing)
-
-    def _forward_backward(self, original: Any, **batch: Any) -> Any:
-        result = self._on_pass(original, batch) if self._on_pass else original(**batch)
-        self._continuing = False  # torchtitan zeroes the gradients before its first pass, or as a part of it
-        return result
-
-    def _unless_continuing(self, original: Any, *args: Any, **kwargs: Any) -> None:
-        if not self._continuing:
-            original(*args, **kwargs)
-
-    def _unless_clipped(self, original: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
-        self._last_clipping = partial(original, *args, **kwargs)
-        return self._last_clipping() if self._norm is None else self._norm
+                wrap("split_step", trainer.metrics_processor, "reset")(self._zero_unless_skipped)
 
     def begin(self) -> None:
         self._batches = []
-        self._norm = None
+        self._clipping.begin_step()
 
     def forget_passes(self) -> None:
         """Keeps the metrics of a discarded gradient out of the log."""
-        self._results = []
-
-    def clip(self) -> None:
-        """Clips the gradients now, if it knows how. Otherwise `update` does."""
-        if self._last_clipping is not None:
-            self._norm = self._last_clipping()
+        self._metrics = _Metrics()
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None) -> torch.Tensor:
         """Accumulates the gradients of `passes` passes. Returns this rank's part of their loss."""
-        losses: list[torch.Tensor] = []
-        self._continuing = bool(self._batches)
+        has_computed = bool(self._batches)
         self._batches = []
-        self._is_prepared = prepare is not None
-
-        def record(batch: Any) -> Any:
-            self._batches.append(batch)
-            return batch
-
-        def run_pass(original: Any, batch: dict[str, Any]) -> Any:
-            if prepare is not None:
-                prepare(batch)
-            result = original(**batch)
-            self._results.append(result.detach() if torch.is_tensor(result) else result)
-            loss = getattr(result, "loss", result).detach()
-            losses.append((loss.to_local() if isinstance(loss, DTensor) else loss).sum())
-            if len(losses) == passes or upstream.ALL_PASSES_AT_ONCE:
-                raise _PassesDone
-            return result
-
+        self._metrics.are_usable = prepare is None
+        call = _ComputeCall(passes, has_computed, prepare, self._metrics)
         with contextlib.suppress(_PassesDone):
-            self._call(map(record, batches), passes, run_pass)
-        assert losses, "train_step() has not called forward_backward_step()"
-        return torch.stack(losses).sum()
+            self._run(call, map(self._record, batches))
+        assert call.losses, "train_step() has not called forward_backward_step()"
+        return torch.stack(call.losses).sum()
+
+    def clip(self) -> None:
+        """Clips the gradients now, if it knows how. Otherwise `update` does."""
+        self._clipping.clip_now()
 
     def update(self, loss: torch.Tensor, sample: Any) -> None:
         """Clips the gradients, steps the optimizers and logs. `sample` is any batch, for a step without passes."""
-        per_pass = self._trainer.num_pipeline_parallel_microbatches
-        metrics = self._trainer.metrics_processor
-        batches = self._batches or [sample] * per_pass
-        losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
-        if not metrics.data_loading_times:  # torchtitan divides by their number
-            metrics.data_loading_times.append(0.0)
-        self._continuing = True
-        passes = len(batches) // per_pass
-
-        def skip_pass(*_: Any) -> Any:
-            # `prepare` may have changed what the metrics are divided by.
-            return upstream.pass_result(self._trainer, next(losses), self._results, has_metrics=not self._is_prepared)
-
-        with upstream.around_clipping(self._trainer, self._unless_clipped):
-            self._call(iter(batches), passes, skip_pass)
-
-    def _call(self, batches: Iterator[Any], passes: int, on_pass: Callable[..., Any]) -> None:
         trainer = self._trainer
-        configured = self._trainer.gradient_accumulation_steps
-        trainer.gradient_accumulation_steps = passes
-        self._on_pass = on_pass
+        per_pass = trainer.num_pipeline_parallel_microbatches
+        batches = self._batches if self._batches else [sample] * per_pass
+        call = _UpdateCall(len(batches) // per_pass, trainer, loss, self._metrics)
+        loading_times = trainer.metrics_processor.data_loading_times
+        if not loading_times:  # torchtitan divides by their number
+            loading_times.append(0.0)
+        with upstream.around_clipping(trainer, self._clipping.clip_in_update):
+            self._run(call, iter(batches))
+
+    def _record(self, batch: Any) -> Any:
+        self._batches.append(batch)
+        return batch
+
+    def _run(self, call: _Call, batches: Iterator[Any]) -> None:
+        """Calls the stock train_step(), while the two wrappers below consult `call`."""
+        trainer = self._trainer
+        configured = trainer.gradient_accumulation_steps
+        trainer.gradient_accumulation_steps = call.passes
+        self._active = call
         try:
             self._train_step(batches)
         finally:
             trainer.gradient_accumulation_steps = configured
-            self._on_pass = None
-            self._continuing = False
+            self._active = None
+
+    def _forward_backward(self, original: Any, **batch: Any) -> Any:
+        if self._active is None:
+            return original(**batch)
+        return self._active.on_pass(original, batch)
+
+    def _zero_unless_skipped(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        if self._active is None or not self._active.skips_zeroing:
+            original(*args, **kwargs)

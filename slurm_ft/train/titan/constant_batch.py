@@ -115,7 +115,7 @@ class ConstantBatch:
         """Returns the share with which this replica begins, and tells the loader to expect it."""
         replica = self._trainer.info.replica
         share = self._first_shares().get(replica, set())
-        self._data.share = share.union(self._data.usual_share(replica))
+        self._data.expect(share.union(self._data.usual_share(replica)))
         return share
 
     def _next_share(self, held: Share) -> Share | None:
@@ -139,7 +139,7 @@ class ConstantBatch:
             self._gradient.drop()
             held = set()
         self._compute_missing(batches, share, held)
-        self._data.share |= share
+        self._data.expect(self._data.share | share)
 
     def _compute_missing(self, batches: Iterator[Any], share: Share, held: Share) -> None:
         usual_count = self._data.micro_batches // self._trainer.replicas

@@ -14,6 +14,7 @@ from slurm_ft.train.runtime import automatic, progress
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.training_state import in_flight
 from slurm_ft.train.titan.replica import TitanReplica
+from slurm_ft.train.titan.step_counter import StepCounter
 from slurm_ft.train.world import phase
 from slurm_ft.util.debug_log import debug
 
@@ -23,36 +24,34 @@ class KeptState:
 
     The state is consistent after each training step (`commit`). It is also consistent between the inner optimizer step
     and the quorum of a sync step. A replica waits for its peers there, so a kill is likely to hit that point; after the
-    restart it continues with the sync step (`finish_pending`). Once an all-reduce result or a peer's state is being
+    restart it continues with the sync step (step_counter.py). Once an all-reduce result or a peer's state is being
     written to the weights, the state is inconsistent until the step ends.
     """
 
-    def __init__(self, trainer: TitanReplica) -> None:
+    def __init__(self, trainer: TitanReplica, counter: StepCounter) -> None:
         self._trainer = trainer
-        self.pending = False
-        """Whether the current training step is done except for its sync step."""
-        self.kept = _keep(trainer) if _can_have_store(trainer) else _NothingKept()
+        self._counter = counter
+        self._kept = _keep(trainer) if _can_have_store(trainer) else _NothingKept()
 
     def restore(self, saved_step: int) -> bool:
         """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
-        if isinstance(self.kept, _NothingKept):
+        if isinstance(self._kept, _NothingKept):
             return False
-        resumed = self.kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
+        resumed = self._kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
         debug(f"memory has {'a' if resumed else 'no'} state that beats the checkpoint of step {saved_step}")
         if resumed is not None:
-            restored = self.kept.report(resumed)
+            restored = self._kept.report(resumed)
             trainer.set_schedules(trainer.step)
-            self.pending = restored.pending
-            if restored.pending:
-                trainer.step -= 1  # the loop counts it again
-        if self.kept.active:
+            self._counter.set_sync_pending(restored.pending)
+            self._counter.leave_step()
+        if self._kept.active:
             self._watch()
         return resumed is not None
 
     def _watch(self) -> None:
         trainer = self._trainer
-        kept = self.kept
+        kept = self._kept
         optimizers = trainer.optimizers
         optimizers.register_step_pre_hook(lambda *_: kept.begin())
         prepend_step_post_hook(optimizers, lambda *_: self._after_inner_step())
@@ -65,7 +64,7 @@ class KeptState:
         if sync is None or SyncView(sync).delay > 0:
             return
         if SyncView(sync).local_step + 1 >= self._trainer.interval:
-            self.kept.commit(self._trainer.step, pending=True)
+            self._kept.commit(self._trainer.step, pending=True)
 
     def commit(self) -> None:
         """Commits the state at the end of a training step, after its sync step if it has one.
@@ -76,15 +75,14 @@ class KeptState:
         trainer = self._trainer
         if not in_flight(trainer.sync):
             interval_starts = trainer.interval > 1 and trainer.step == trainer.committed_step
-            self.kept.commit(trainer.step, pending=self.pending, snapshot=interval_starts)
+            self._kept.commit(trainer.step, pending=self._counter.is_sync_pending, snapshot=interval_starts)
 
-    def finish_pending(self) -> None:
-        """Runs the pending sync step instead of a training step."""
-        self.pending = False
-        trainer = self._trainer
-        SyncView(trainer.sync).step_hook(trainer.optimizers, (), {})
-        trainer.set_schedules(trainer.step)
-        trainer.heals_seen = trainer.heal_count()
+    def invalidate(self) -> None:
+        """Marks the live state as inconsistent until the next `commit`."""
+        self._kept.begin()
+
+    def close(self) -> None:
+        self._kept.close()
 
 
 def _can_have_store(trainer: TitanReplica) -> bool:

@@ -30,7 +30,7 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.backlog import Outlook
-from slurm_ft.train.titan.data import MicroBatchLoader, ReplicaLoader, Source
+from slurm_ft.train.titan.data import CommittedLoader, MicroBatchLoader, ReplicaLoader, Source
 from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.state import TitanState, create_optimizer_state
 from slurm_ft.train.titan.sync import SyncManager
@@ -59,7 +59,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
     def to_dict(self) -> Any:
         return self.loader.to_dict()
 
-    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
+    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> CommittedLoader:
         arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
 
         def shard(config: Any, index: int, shards: int) -> Any:
@@ -68,7 +68,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
             return config.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
         sources: list[Source] = [(partial(shard, config), name) for name, config in self._loaders().items()]
-        kind = MicroBatchLoader if self.constant_batch else ReplicaLoader
+        kind: type[MicroBatchLoader | ReplicaLoader] = MicroBatchLoader if self.constant_batch else ReplicaLoader
         loader = kind(*sources[0], self.replica, self.replicas)
         loader.sources = sources
         return loader
@@ -107,7 +107,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
     step: int
     replicas: int
     gradient_accumulation_steps: int
-    dataloader: ReplicaLoader
+    dataloader: CommittedLoader
 
     def __init__(self, config: Any) -> None:
         self.info = RankInfo.from_environ()

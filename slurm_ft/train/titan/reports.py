@@ -40,6 +40,9 @@ class Reports:
         """Whether another quorum has committed since `report_batches`."""
         return self._counted_quorum != self._logged_quorum
 
+    def begin_step(self) -> None:
+        self.last_loss = None
+
     def log_metrics(
         self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any
     ) -> None:

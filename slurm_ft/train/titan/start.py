@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import time
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from slurm_ft.train.replicas import donors, lighthouse
@@ -31,19 +30,27 @@ class Start(NamedTuple):
     """Where the peers are, if this replica is late."""
 
 
-@dataclass
 class LateStart:
-    """How far a replica has come in joining a running training.
+    """Whether this replica is still joining a running training."""
 
-    Attributes:
-        is_pending: Whether it has started late and has not committed yet.
-        peer_sync_step: Where the peers were when it started.
-        found_no_donor: Whether the last commit was its first, and did not heal it.
-    """
+    def __init__(self) -> None:
+        self._peer_sync_step: int | None = None
 
-    is_pending: bool = False
-    peer_sync_step: int = 0
-    found_no_donor: bool = False
+    @property
+    def is_pending(self) -> bool:
+        """Whether it has started late and has not committed yet."""
+        return self._peer_sync_step is not None
+
+    def begin(self, peer_sync_step: int) -> None:
+        self._peer_sync_step = peer_sync_step
+
+    def end(self) -> None:
+        self._peer_sync_step = None
+
+    def peers_had_reached(self, sync_step: int) -> bool:
+        """Returns whether the peers were at this sync step, or beyond, when the pending start began."""
+        assert self._peer_sync_step is not None
+        return self._peer_sync_step >= sync_step
 
 
 def probe_peers(info: RankInfo, steps: int, gather_seconds: float, peer_step: int | None) -> Start:

@@ -18,7 +18,7 @@ from slurm_ft.train.replicas import manager as ft
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
-from slurm_ft.train.titan.data import ReplicaLoader
+from slurm_ft.train.titan.data import CommittedLoader
 from slurm_ft.train.titan.exchange import Exchange
 from slurm_ft.train.titan.save_agreement import Agreement, SaveProposal, agree
 
@@ -62,7 +62,7 @@ class SyncManager(ft.Manager):
     def attach(
         self,
         parts: Sequence[torch.nn.Module],
-        loader: ReplicaLoader,
+        loader: CommittedLoader,
         device: torch.device,
         contribution: Callable[[], Contribution],
         training_step: Callable[[], int],

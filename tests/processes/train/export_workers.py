@@ -83,14 +83,15 @@ def titan(save_at, config, *arguments):
     """Records the state after loading. At step `save_at`, saves and records DiLoCo's agreed state."""
     from slurm_ft.train.patches.torchft_internals import fragments
     from slurm_ft.train.titan import saves
+    from slurm_ft.train.titan.restorer import Restorer
     from slurm_ft.train.titan.trainer import Trainer
 
-    load = Trainer._load
+    load = Restorer._load
     after_commit = Trainer._after_commit
 
-    def loading(trainer, *args):
-        load(trainer, *args)
-        _record(trainer, "loaded")
+    def loading(restorer, *args):
+        load(restorer, *args)
+        _record(restorer._trainer, "loaded")
 
     def saving(trainer, *args):
         if trainer.step == save_at:
@@ -103,7 +104,7 @@ def titan(save_at, config, *arguments):
             _record(trainer, "saved")
         after_commit(trainer, *args)
 
-    Trainer._load = loading
+    Restorer._load = loading
     Trainer._after_commit = saving
     titan_workers._observe("0")
     train_workers.titan("--config", config, *arguments)

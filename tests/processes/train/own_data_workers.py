@@ -147,7 +147,7 @@ def earlier_positions_resume(_, name):
     own = configure(name, ASSETS).dataloader
     earlier = replica(own.replaced)
     take(earlier, 3)
-    earlier.commit({1: earlier.position()})
+    earlier.commit({1: earlier.end_step()})
     resumed = replica(own)
     resumed.load_state_dict(earlier.state_dict())
     assert resumed.state_dict()["name"] == earlier.state_dict()["name"]

@@ -44,7 +44,7 @@ def tensorboard(folder):
 
 def profile():
     trainer = scripted([Vote(True), Vote(True)], 3)
-    trainer._loop("together", mock.Mock(step=mock.Mock(side_effect=QUOTA)))
+    trainer._loop(mock.Mock(step=mock.Mock(side_effect=QUOTA)))
     assert trainer.committed_step == 6
 
 

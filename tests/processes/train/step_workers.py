@@ -27,7 +27,7 @@ def titan(faults, *arguments):
 
     one_pass = trainer.Trainer.forward_backward_step
     train = trainer.Trainer.train
-    read = data.ReplicaLoader._read
+    read = data.CommittedLoader._read
     config = titan_workers.llama
     seen = []
 
@@ -77,7 +77,7 @@ def titan(faults, *arguments):
     trainer.Trainer._build = build_with_buffer
     trainer.Trainer.forward_backward_step = faulty_pass
     trainer.Trainer.train = train_with_dropout
-    data.ReplicaLoader._read = masked
+    data.CommittedLoader._read = masked
     titan_workers.llama = small
     titan_workers.titan(None, "llama", *arguments)
 

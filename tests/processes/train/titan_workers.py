@@ -309,7 +309,7 @@ def loaders_resume(folder, kind):
         if state:
             loader.load_state_dict(state)
         trained += take(loader, 3)
-        loader.commit({1: loader.position()})
+        loader.commit({1: loader.end_step()})
         state = loader.state_dict()
     expected = take(build(1, 2), 36)
     assert trained == expected, [expected.index(batch) if batch in expected else None for batch in trained]

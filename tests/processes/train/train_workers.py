@@ -54,7 +54,7 @@ def titan(*arguments: str) -> None:
 
     finish_step = titan_trainer.Trainer._finish_step
 
-    def finish_and_report(trainer: Any) -> bool:
+    def finish_and_report(trainer: Any) -> Any:
         synced = finish_step(trainer)
         if synced and trainer.manager.committed:
             rates = [group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups]
@@ -679,6 +679,7 @@ class Vote(NamedTuple):
 def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "diloco") -> Any:
     """Returns a trainer without a model. `trained` lists its steps, and `history` its step and scheduler step after
     each vote."""
+    from slurm_ft.train.titan.modes import DiLoCoMode, PerStepMode
     from slurm_ft.train.titan.start import LateStart
     from slurm_ft.train.titan.step_counter import StepCounter
     from slurm_ft.train.titan.trainer import Trainer
@@ -701,7 +702,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
                 _sync_every=interval, _fragment_sync_delay=delay, _local_step=0, _fragments=[fragment]
             )
             self.sync = sync if kind == "diloco" else None
-            self._kept_state = SimpleNamespace(pending=False, commit=lambda: None)
+            self._kept_state = SimpleNamespace(commit=lambda: None)
             self.gc_handler = SimpleNamespace(run=lambda step: None)
             self.info = RankInfo()
             self.group = new_group()
@@ -710,14 +711,17 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self.manager.data_ended = False
             self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
             self.step = self.committed_step = self.step_offset = 0
-            self._late_start = LateStart(peer_sync_step=9)
-            self._step_counter = StepCounter(self)
+            self._late_start = LateStart()
+            self._step_counter = counter = StepCounter(self)
+            is_diloco = kind == "diloco"
+            self._mode = DiLoCoMode(self, self.manager, counter, print) if is_diloco else PerStepMode(counter, print)
+            self._restorer = SimpleNamespace(resume_without_donor=self._resume)
             self._reports = SimpleNamespace(log_checksum=lambda: None)
 
         def run(self, start: str) -> None:
             if start == "late":
-                self._join_at_next_sync()
-            self._loop(start, SimpleNamespace(step=lambda: None))
+                self._start_late(peer_sync_step=9)
+            self._loop(SimpleNamespace(step=lambda: None))
 
         def should_continue_training(self) -> bool:
             return bool(self.votes)
@@ -750,7 +754,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             manager.committed = committed
             manager.step = manager.step + committed
 
-        def _finish_step(self) -> bool:
+        def _finish_step(self) -> Any:
             synced = super()._finish_step()
             if synced:
                 self.history.append((self.step, self.rate))
@@ -763,7 +767,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self.resumed += 1
             return False
 
-        def _peers_finished(self) -> bool:
+        def _peers_finished(self, vote: Any) -> bool:
             return False
 
         def _after_commit(self, data_ended: bool) -> None: ...
@@ -821,6 +825,7 @@ def disk_steps() -> None:
     """A checkpoint of a step that is no boundary any more, since the interval or the delay was changed."""
     from slurm_ft.train.recovery.candidate import DISK, Candidate
     from slurm_ft.train.recovery.resume import Recovery, Store
+    from slurm_ft.train.titan.restorer import Restorer
 
     for loaded, ends in ((12, 8), (10, 10), (16, 16)):
         trainer = scripted([Vote(True)], interval=8, delay=4)
@@ -832,9 +837,9 @@ def disk_steps() -> None:
         recovery = Recovery(None)
         recovery.offer(Store(lambda step=loaded: [Candidate(DISK, step)], load, discard=print))
         recovery.choose()
-        trainer._kept_state.kept = SimpleNamespace(begin=lambda: None)
+        kept_state = SimpleNamespace(invalidate=lambda: None)
         trainer.resume_token_count = lambda: None
-        trainer._load(recovery)
+        Restorer(trainer, trainer._step_counter, None, kept_state)._load(recovery)
         assert (trainer.step, trainer.committed_step, trainer.step_offset) == (ends, ends, ends // 8 * 8)
         trainer.run("together")
 

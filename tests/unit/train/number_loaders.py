@@ -35,7 +35,7 @@ def take(loader, count):
 
 
 def commit(loaders):
-    positions = {replica: loader.position() for replica, loader in loaders.items()}
+    positions = {replica: loader.end_step() for replica, loader in loaders.items()}
     for loader in loaders.values():
         loader.commit(positions)
     return loader.state_dict()

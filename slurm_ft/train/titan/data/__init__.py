@@ -12,8 +12,9 @@ With several DiLoCo fragments, the data of a failed sync step is not repeated, b
 they have learned from it.
 """
 
-from slurm_ft.train.titan.data.loader import ReplicaLoader, Source
+from slurm_ft.train.titan.data.committed import CommittedLoader, Source
+from slurm_ft.train.titan.data.loader import ReplicaLoader
 from slurm_ft.train.titan.data.micro_batches import MicroBatchLoader
 from slurm_ft.train.titan.data.readers import REPLAY_BATCHES
 
-__all__ = ["REPLAY_BATCHES", "MicroBatchLoader", "ReplicaLoader", "Source"]
+__all__ = ["REPLAY_BATCHES", "CommittedLoader", "MicroBatchLoader", "ReplicaLoader", "Source"]

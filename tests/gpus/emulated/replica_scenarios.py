@@ -13,7 +13,7 @@ from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.replicas import launch_order, nccl, survivors
-from slurm_ft.train.replicas.optimizer import sync_step
+from slurm_ft.train.replicas.optimizer import early_reduction
 from slurm_ft.train.single_replica.jit.exchange import ByteExchange
 from slurm_ft.train.single_replica.state.parallelism import find_sources
 from slurm_ft.train.single_replica.state.rank_state import RankState
@@ -60,7 +60,7 @@ def exchange_selects_its_gpu():
 
 def late_quorum_keeps_the_launch_order(patched):
     """A replica of two DDP ranks reduces gradients during its backward pass. Rank 1 learns of each quorum late."""
-    sync_step.QUORUM_PATIENCE = 0.05
+    early_reduction.QUORUM_PATIENCE = 0.05
     addresses = FORK.SimpleQueue()
     nccl.install(torchft.process_group, survivors.configure_aborted)
     if patched:

@@ -326,9 +326,9 @@ def overlap(kind: str) -> None:
     import torch.distributed as dist
 
     from slurm_ft.train import ReplicatedOptimizer
-    from slurm_ft.train.replicas.optimizer import sync_step
+    from slurm_ft.train.replicas.optimizer import early_reduction
 
-    sync_step.CPU_QUORUM_PATIENCE = 600
+    early_reduction.CPU_QUORUM_PATIENCE = 600
     dist.init_process_group("gloo")
     net = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(3)))
     if kind == "ddp":

@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
 
+NOT_UP_TO_DATE = 0
+"""The age of a member that has jumped or is being healed. It neither compares its state nor writes a checkpoint."""
+
 
 class Row(NamedTuple):
     """What a member reports in a sync step. The row of a member that is being healed is all zeros."""
@@ -15,7 +18,7 @@ class Row(NamedTuple):
     nonfinite: float = 0
     edited: float = 0  # its gradients changed after their reduction had started
     batches: float = 0  # how many gradients it has summed
-    age: float = 0  # 1 + its commits since it was started or healed; 0 if it has jumped
+    age: float = 0  # 1 + its commits since it was started or healed, or NOT_UP_TO_DATE
     unverified: float = 0
     digest: float = 0
     learning_rate: float = 0
@@ -29,7 +32,7 @@ def split_by_trust(rows: Sequence[Row]) -> tuple[list[Row], list[Row]]:
     verified = []
     unverified = []
     for row in rows:
-        if not row.age:
+        if row.age == NOT_UP_TO_DATE:
             continue
         if row.unverified:
             unverified.append(row)

@@ -4,12 +4,12 @@ Along with the gradients, each rank exchanges a `Row` with the same rank of the 
 same rows, so they reject a step together. Errors, however, reach single ranks. So whatever leads to a collective within
 the replica depends only on the quorum, the vote or `in_any_rank`.
 
-A quorum is steady if its members have committed the previous step together. Only then do they know each other's
-buckets, and reduce during the backward pass.
-
-A replica jumps if a heal changes its step in the middle of the script's loop. The script may still hold the old step in
-a variable, and derive an EMA decay or a learning rate from it. So the replica contributes no gradient to that step, and
-compares its state with its peers' in the next one. If they differ, it is healed again, now without a jump.
+- A quorum is *steady* if its members have committed the previous step together. Only then do they know each other's
+  buckets, and reduce during the backward pass (early_reduction.py).
+- A replica *jumps* if a heal changes its step in the middle of the script's loop. It contributes no gradient to that
+  step, and compares its state with its peers' in the next one (heals.py).
+- A *preview* is a peer's step, data position and small state. A restarted replica shows them to the script in its first
+  pass, before it has the peer's tensors (preview.py).
 
 The training thread calls everything here, except `_request_launch`. That runs in autograd's or gloo's threads, under
 the reducer's lock, while the training thread is inside `backward()`.
@@ -17,90 +17,41 @@ the reducer's lock, while the training thread is inside `backward()`.
 
 from __future__ import annotations
 
-import concurrent.futures
-import enum
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.replicas import collectives, launch_order
+from slurm_ft.train.replicas import collectives
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
+from slurm_ft.train.replicas.nonfinite import report_nonfinite
+from slurm_ft.train.replicas.optimizer import blame
 from slurm_ft.train.replicas.optimizer.data_reports import DataReports
+from slurm_ft.train.replicas.optimizer.early_reduction import EarlyReduction
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
+from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
-from slurm_ft.train.replicas.optimizer.rows import Row, check_learning_rate, find_differing, split_by_trust
+from slurm_ft.train.replicas.optimizer.rows import NOT_UP_TO_DATE, Row, check_learning_rate, split_by_trust
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
+from slurm_ft.train.replicas.optimizer.writers import WriterOrder
 from slurm_ft.train.runtime.communication.collectives import replica
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
 KEY = "replicated"
-QUORUM_PATIENCE = 0.25
-CPU_QUORUM_PATIENCE = 0.02
-"""Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
-accelerator works off its queue meanwhile, but a CPU idles."""
-OVERLAP_PAUSE = 100
-"""Steps without overlap after the script has changed gradients that were already being reduced."""
 
 
-class Trust(enum.Enum):
-    """Whether this rank's state is known to equal its peers'."""
+@dataclass(frozen=True)
+class _Sums:
+    """What a reduction has delivered besides the gradients."""
 
-    VERIFIED = enum.auto()
-    UNVERIFIED = enum.auto()
-    """It has jumped or taken another replica's initial weights. The next step compares its digest."""
-    STALE = enum.auto()
-    """That comparison has failed, so it must be healed again."""
-
-
-@dataclass
-class _Request:
-    """What has happened since the last quorum request."""
-
-    has_waited: bool = False  # the backward pass waits for each quorum at most once
-    is_healed: bool = False
-
-
-@dataclass
-class _History:
-    """What this rank remembers of the earlier steps."""
-
-    committed_in: int | None = None  # the quorum of the last vote, if it succeeded
-    steady_steps: int = 0  # in a row, including the current one
-    commits: int = 0  # since this rank was started or healed
-    writers: list[str] | None = None  # the up-to-date members in the last step, if that was applied
-
-
-class _Overlap:
-    """Decides whether the reduction may start during the backward pass. It counts time in `_History.commits`."""
-
-    def __init__(self) -> None:
-        self.suits_model = False
-        self._paused_until = 0
-
-    def is_allowed(self, commits: int) -> bool:
-        return self.suits_model and commits >= self._paused_until
-
-    def pause(self, commits: int) -> None:
-        self._paused_until = commits + OVERLAP_PAUSE
-
-    def end_pause(self) -> None:
-        self._paused_until = 0
-
-
-@dataclass
-class _Results:
-    """What the last reduction has delivered besides the gradients."""
-
-    rows: list[Row] = field(default_factory=list)  # by member
-    used: list[float] = field(default_factory=list)  # for each parameter, how many members have a gradient
-    metric_parts: list[bytes] = field(default_factory=list)
+    rows: list[Row]  # by member
+    used: list[float]  # for each parameter, how many members have a gradient
+    flags: list[float]
 
 
 class SyncStep(Step):
@@ -113,13 +64,15 @@ class SyncStep(Step):
         self._view = ManagerView(manager)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
         self._shown_step: int | None = None  # what the script sees from the quorum request until `finish`
-        self._last_request = _Request()
-        self._trust = Trust.VERIFIED
-        self._nonfinite_steps = NonFiniteStreak()
+        self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
+        self._steady_steps = 0  # in a row, including the current one
+        self._sums = _Sums(rows=[], used=[], flags=[])  # of the last reduction
+        self._metric_parts: list[bytes] = []  # likewise
         self._summary: State | None = None  # what a joining peer previews
-        self._history = _History()
-        self._overlap = _Overlap()
-        self._results = _Results()
+        self._heals = HealTracker()
+        self._early = EarlyReduction(manager, state, self.ddp)
+        self._nonfinite_steps = blame.NonFiniteRecord()
+        self._writers = WriterOrder(manager, self.failed_writes)
         self._data_reports = DataReports()
 
         manager.computes_before_quorum = True
@@ -158,20 +111,7 @@ class SyncStep(Step):
 
         Returns None if this replica is not up to date itself, as after a jump.
         """
-        own = self._view.replica_id
-        if self._history.writers is not None:
-            if own not in self._history.writers:
-                return None
-            return self._history.writers[: self._history.writers.index(own)]
-        # The last step was not applied, so only the quorum tells.
-        position = self.manager.participating_rank()
-        if position is None:
-            return None
-        if position == 0:
-            return []
-        # The quorum does not say which of the earlier members are up to date.
-        members = list(self.manager.last_quorum.replica_ids)
-        return members[: members.index(own)]
+        return self._writers.ahead()
 
     @property
     def failed(self) -> bool:
@@ -188,8 +128,8 @@ class SyncStep(Step):
 
     def expect_backward(self, last: bool = True) -> None:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
-        may_be_steady = self._history.committed_in is not None and self.phase is not StepPhase.REQUESTED
-        overlaps = self._overlap.is_allowed(self._history.commits)
+        may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
+        overlaps = self._early.is_allowed(self._heals.commits)
         if last and may_be_steady and overlaps:
             self._reducer.watch(self._request_launch)
         else:
@@ -201,13 +141,7 @@ class SyncStep(Step):
         `needed` means that a bucket is complete, and worth a short wait for the quorum.
         """
         self._roll_back_and_request_quorum()
-        future = self._view.quorum_future
-        if needed and not self._last_request.has_waited:
-            self._last_request.has_waited = True
-            on_cpu = self.state.device().type == "cpu"
-            with self.manager.waiting():
-                concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
-        has_quorum = future.done() and future.exception() is None
+        has_quorum = self._early.poll_quorum(is_worth_waiting=needed)
         return has_quorum and self._is_steady()
 
     def _roll_back_and_request_quorum(self) -> None:
@@ -217,7 +151,8 @@ class SyncStep(Step):
         self.state.loaders.verify()  # before this replica can become a donor, or add to an average
         self._shown_step = self.current_step()
         self.phase = StepPhase.REQUESTED
-        self._last_request = _Request()
+        self._heals.on_quorum_request()
+        self._early.on_quorum_request()
         # From the request on, a peer may heal from this rank. It must get the true state of the last commit.
         if self.preview:
             self.preview.undo()
@@ -229,15 +164,14 @@ class SyncStep(Step):
 
     def _is_steady(self) -> bool:
         quorum = self.manager.last_quorum
-        has_same_members = quorum.quorum_id == self._history.committed_in
+        has_same_members = quorum.quorum_id == self._committed_in
         all_are_up_to_date = quorum.max_world_size == quorum.replica_world_size
         return bool(has_same_members and all_are_up_to_date)
 
     def _load_peer_state(self, state: State) -> None:
-        if not self._last_request.is_healed:  # torchft passes it again at the vote
+        if not self._heals.is_healed:  # torchft passes it again at the vote
             self.state.load_from_peer(state)
-            self._last_request.is_healed = True
-            self._history.commits = 0
+            self._heals.on_heal()
 
     def join(self) -> bool:
         """Waits for the quorum and heals this rank if it is behind.
@@ -249,10 +183,7 @@ class SyncStep(Step):
         self._roll_back_and_request_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
-        if self.steady:
-            self._history.steady_steps += 1
-        else:
-            self._history.steady_steps = 0
+        self._steady_steps = self._steady_steps + 1 if self.steady else 0
         self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
         valid = True
@@ -271,33 +202,38 @@ class SyncStep(Step):
         self.missed_end.check()
         if self.missed_end.is_known:
             self.manager.reject("the other replicas have finished the training")
-        # torchft would load a peer's state only at the vote, but a GlobalBatchLoader computes with it before.
-        pending = self._view.pending_state_dict
-        if pending is not None:
-            self._load_peer_state(pending["user"][KEY])
-        self.state.reserve(())
-        self._overlap.suits_model = self._model_allows_overlap()
-        has_other_step = self._shown_step != self.manager.current_step()
-        healed, jumped = self.in_any_rank(self._last_request.is_healed, has_other_step)
-        self._shown_step = self.manager.current_step()
-        if healed:  # in all ranks, so that they request the next quorum in the same place
-            self._overlap.end_pause()
-        if jumped and not self._last_request.is_healed:  # the previewed peers are gone
-            self.state.load_loop_state(self.state.loop_state())
+        self._load_pending_state()
+        self._early.examine_model()
+        healed, jumped = self._agree_on_heal()
         starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1
         replaced = False
         if starts_with_peers:
             replaced = self._adopt_initial_weights()
         self.jumped |= jumped
         if jumped or replaced:  # an EMA may have copied the replaced weights
-            self._trust = Trust.UNVERIFIED
+            self._heals.require_comparison()
         return not (healed or jumped or replaced)
 
-    def _model_allows_overlap(self) -> bool:
-        """Returns whether the backward pass may request the quorum and start the reduction."""
-        if launch_order.matters(self.manager) and not self.ddp.span_replica(self.state.optimized()):
-            return False
-        return self._view.use_async_quorum and self.state.readable_during_pass()
+    def _load_pending_state(self) -> None:
+        """Loads the state that a peer has sent, if any, and releases what was reserved for it.
+
+        torchft would load it only at the vote, but a GlobalBatchLoader computes with it before.
+        """
+        pending = self._view.pending_state_dict
+        if pending is not None:
+            self._load_peer_state(pending["user"][KEY])
+        self.state.reserve(())
+
+    def _agree_on_heal(self) -> tuple[bool, bool]:
+        """Moves the script to the quorum's step. Returns whether any rank was healed, and whether any has jumped."""
+        has_other_step = self._shown_step != self.manager.current_step()
+        healed, jumped = self.in_any_rank(self._heals.is_healed, has_other_step)
+        self._shown_step = self.manager.current_step()
+        if healed:  # in all ranks, so that they request the next quorum in the same place
+            self._early.end_pause()
+        if jumped and not self._heals.is_healed:  # the previewed peers are gone, so return to the own position
+            self.state.load_loop_state(self.state.loop_state())
+        return healed, jumped
 
     def _adopt_initial_weights(self) -> bool:
         """Takes the first replica's weights. Returns whether this replica had other parameters.
@@ -329,56 +265,56 @@ class SyncStep(Step):
             The sum of `flags`.
         """
         # The digest costs a pass over the weights.
-        compares_states = self._history.steady_steps <= 1 and self.member[1] > 1
+        compares_states = self._steady_steps <= 1 and self.member[1] > 1
         metrics = self.metrics.encode()
         row = Row(
             batches=batches,
-            age=0 if self.jumped else 1 + self._history.commits,
-            unverified=self._trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
+            age=NOT_UP_TO_DATE if self.jumped else 1 + self._heals.commits,
+            unverified=self._heals.trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
             digest=self.state.digest() if compares_states else 0,
             learning_rate=self.state.learning_rate(),
             attachment=attachment,
             metrics=len(metrics),
             failed_writes=self.failed_writes.count(),
         )
-        sums = self._sum(row, flags)
-        if not self.failed and any(other.edited for other in self._results.rows):  # the early sums are outdated
-            self._overlap.pause(self._history.commits)
+        self._sums = self._sum(row, flags)
+        if not self.failed and any(other.edited for other in self._sums.rows):  # the early sums are outdated
+            self._early.pause(self._heals.commits)
             self._reducer.discard()
-            sums = self._sum(row, flags)
+            self._sums = self._sum(row, flags)
         if not self.failed:
             self._reject_differing_states()
-            self._reject_unusable_gradients()
-        self._results.metric_parts = self._gather(metrics, [other.metrics for other in self._results.rows])
+            self.nonfinite = self._reject_unusable_gradients()
+        self._metric_parts = self._gather(metrics, [other.metrics for other in self._sums.rows])
         self.applies = not self.failed
-        return sums
+        return self._sums.flags
 
-    def _sum(self, row: Row, flags: torch.Tensor | None) -> list[float]:
+    def _sum(self, row: Row, flags: torch.Tensor | None) -> _Sums:
         """Reduces the remaining buckets, and everything else in one more collective."""
-        found = self._reducer.launch_rest()
+        nonfinite_and_edited = self._reducer.launch_rest()
         self._reducer.wait()  # the host's part of this takes long, so it precedes the first wait for a GPU
         used = [parameter.grad is not None for parameter in self._reducer.parameters]
         own_arrivals = self._reducer.arrivals()
         table = collectives.own_row(self.manager, row, self.state.device())
-        table[self.member[0], : len(found)] = found  # `nonfinite` and `edited`
+        # These are the first fields of a Row. They are written on the device, so that the host need not wait for them.
+        table[self.member[0], : len(nonfinite_and_edited)] = nonfinite_and_edited
         parts = [table.view(-1), table.new_tensor(used), table.new_tensor(own_arrivals)]
         parts.append(table.new_zeros(0) if flags is None else flags.double())
         total = collectives.sum_across(self.manager, torch.cat(parts))
         self.manager.fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
-        rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
-        self._results.rows = [Row(*values) for values in rows.view(table.shape).tolist()]
-        self._results.used = counts.tolist()
+        cells, counts, arrivals, flag_sums = total.cpu().split([len(part) for part in parts])
+        rows = [Row(*values) for values in cells.view(table.shape).tolist()]
         self._reducer.reorder(arrivals.tolist())
-        return list(sums.tolist())
+        return _Sums(rows=rows, used=counts.tolist(), flags=flag_sums.tolist())
 
     @property
     def batches(self) -> float:
         """How many gradients the quorum has summed."""
-        return sum(row.batches for row in self._results.rows)
+        return sum(row.batches for row in self._sums.rows)
 
     @property
     def _own_row(self) -> Row:
-        return self._results.rows[self.member[0]]
+        return self._sums.rows[self.member[0]]
 
     def _reject_differing_states(self) -> None:
         """Rejects the step if a restarted replica differs from the verified replicas.
@@ -387,28 +323,28 @@ class SyncStep(Step):
         from that of the oldest verified member.
         """
         own = self._own_row
-        verified, unverified = split_by_trust(self._results.rows)
-        differing = find_differing(unverified, verified)
-        if own in unverified:
-            self._trust = Trust.STALE if own in differing else Trust.VERIFIED
-        if differing:
+        verified, unverified = split_by_trust(self._sums.rows)
+        if not self._heals.compare(own, verified, unverified):
             self.manager.reject("a restarted replica differs from its peers, and is healed again")
         if own in verified:
             check_learning_rate(own, verified, self._shown_step)
 
-    def _reject_unusable_gradients(self) -> None:
-        """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain."""
-        nonfinite = [row.nonfinite for row in self._results.rows if row.batches]
+    def _reject_unusable_gradients(self) -> NonFiniteSource:
+        """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain.
+
+        Returns where this rank has seen such a gradient.
+        """
+        nonfinite = [row.nonfinite for row in self._sums.rows if row.batches]
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
-            is_own = self._own_row.nonfinite
-            self.nonfinite = NonFiniteSource.IN_REPLICA if is_own else NonFiniteSource.IN_QUORUM
             self.manager.reject("a replica has a non-finite gradient")
+            return NonFiniteSource.IN_REPLICA if self._own_row.nonfinite else NonFiniteSource.IN_QUORUM
+        return NonFiniteSource.NOWHERE
 
     def exchange(self, attachment: bytes) -> list[bytes]:
         """Returns the attachments of all members that have one. Call it after `reduce`."""
-        return self._gather(attachment, [row.attachment for row in self._results.rows])
+        return self._gather(attachment, [row.attachment for row in self._sums.rows])
 
     def _gather(self, own: bytes, sizes: Sequence[float]) -> list[bytes]:
         """Returns the non-empty bytes of all members, given their `sizes`. After a failure, returns none."""
@@ -429,65 +365,55 @@ class SyncStep(Step):
         """
         committed = bool(self.manager.should_commit())
         self.phase = StepPhase.COMPUTING
-        self._history.committed_in = self.manager.last_quorum.quorum_id if committed else None
+        self._committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
-        self._history.writers = None
+        self._writers.forget()
         if self.applies:
             self._use_sums()
         self._reducer.discard()
         if committed:
-            self._history.commits += 1
+            self._heals.on_commit()
             self._data_reports.check_position(self, self._shown_step)
             position = {"step": self._shown_step, "data": self.state.data, "moments": self.state.moments()}
             self._summary = position | self.state.small_state()
         else:
-            self._after_failed_vote()
+            self.nonfinite = self._explain_failed_vote()
+            self._nonfinite_steps.on_failed_vote(self.nonfinite, self._shown_step)
         self.ddp.own_extremes.clear()
         return committed
 
     def _use_sums(self) -> None:
         """Sets the gradients, the metrics and the order of checkpoint writers from the reduction that has committed."""
-        members = zip(self.manager.last_quorum.replica_ids, self._results.rows, strict=True)
-        self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
-        self._history.writers = list(self.failed_writes.by_member)
-        self._reducer.write(self._results.used, self.batches)
-        self.metrics.publish(self._results.metric_parts)
+        self._writers.update(self._sums.rows)
+        self._reducer.write(self._sums.used, self.batches)
+        self.metrics.publish(self._metric_parts)
         if self._own_row.batches:
-            self._nonfinite_steps.reset()
+            self._nonfinite_steps.on_own_gradient_applied()
 
-    def _after_failed_vote(self) -> None:
+    def _explain_failed_vote(self) -> NonFiniteSource:
         """Makes the ranks agree on why the vote has failed, and has a stale or damaged state healed again.
 
-        Each rank has seen the cause only for its own shards.
+        Each rank has seen the cause only for its own shards. Returns the source of a non-finite gradient.
         """
-        was_rejected = self.nonfinite >= NonFiniteSource.IN_QUORUM
-        seen_here = self.nonfinite >= NonFiniteSource.IN_REPLICA
-        began_here = not all_finite(self.ddp.own_extremes)  # known only for DDP over several nodes
-        is_damaged = was_rejected and not all_finite(self.state.weights(), allow_inf=True)
-        is_stale = self._trust is Trust.STALE
-        was_rejected, seen_in_replica, origin_is_known, needs_heal = self.in_any_rank(
-            was_rejected, seen_here, began_here, is_stale or is_damaged
+        own = blame.Evidence(
+            in_quorum=self.nonfinite >= NonFiniteSource.IN_QUORUM,
+            in_replica=self.nonfinite >= NonFiniteSource.IN_REPLICA,
+            before_averaging=not all_finite(self.ddp.own_extremes),
         )
-        if is_stale:
-            self._trust = Trust.VERIFIED
+        is_damaged = own.in_quorum and not all_finite(self.state.weights(), allow_inf=True)
+        is_stale = self._heals.trust is Trust.STALE
+        *in_any_rank, needs_heal = self.in_any_rank(*own, is_stale or is_damaged)
+        self._heals.expect_another_heal()
         if needs_heal:
-            # Loading forgets which quorum has committed this state, so it counts as older than the peers' (fencing.py).
-            self.manager.load_state_dict(self.manager.state_dict())
-        if seen_in_replica:
-            self._count_nonfinite_step(is_culprit=began_here if origin_is_known else seen_here)
-        elif was_rejected:
-            self.nonfinite = NonFiniteSource.IN_QUORUM
-        else:
-            self.nonfinite = NonFiniteSource.NOWHERE
+            self._mark_state_as_outdated()
+        return blame.locate(own, blame.Evidence(*in_any_rank))
 
-    def _count_nonfinite_step(self, is_culprit: bool) -> None:
-        """Records that this replica's gradient was not finite. Raises FloatingPointError after too many in a row."""
-        if is_culprit:
-            self.nonfinite = NonFiniteSource.IN_RANK
-            warn_nonfinite(self._shown_step)
-        else:
-            self.nonfinite = NonFiniteSource.IN_REPLICA
-        self._nonfinite_steps.extend(self._shown_step)
+    def _mark_state_as_outdated(self) -> None:
+        """Makes the next quorum heal this rank.
+
+        Loading forgets which quorum has committed this state, so it counts as older than the peers' (fencing.py).
+        """
+        self.manager.load_state_dict(self.manager.state_dict())
 
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
@@ -522,7 +448,7 @@ class SyncStep(Step):
 
     def check_averaged(self) -> None:
         """Raises UsageError if all gradients were computed after the reduction."""
-        if any(self._results.used):
+        if any(self._sums.used):
             return
         if any(parameter.grad is not None for parameter in self._reducer.parameters):
             place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"

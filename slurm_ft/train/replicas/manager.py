@@ -5,7 +5,7 @@
 Both take torchft's arguments. A program that slurm-ft starts also gets them when it imports from torchft.
 
 A sync step runs through `start_quorum`, `allreduce` and `should_commit`, so start reading there. sync_state.py has its
-phases, and what each event changes.
+phases, and what each event changes. healing/catch_up/coordinator.py has what happens for and in a joining replica.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import fencing, lighthouse, outsiders, survivors, work_time
+from slurm_ft.train.replicas import fencing, lighthouse, outsiders, state_checks, survivors, work_time
 from slurm_ft.train.replicas.batch_digests import BatchDigests
 from slurm_ft.train.replicas.default_transport import default_transport, open_directory
 from slurm_ft.train.replicas.failed_syncs import FailedSyncs
 from slurm_ft.train.replicas.healing.barrier import HealBarrier, is_healing
+from slurm_ft.train.replicas.healing.catch_up.coordinator import CatchUp, PeerCatchUp
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner, peers_are_training
@@ -48,6 +49,7 @@ from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.quorum_client import QuorumClient
 from slurm_ft.train.replicas.reduction_check import check_reductions
 from slurm_ft.train.replicas.reductions import Reductions
+from slurm_ft.train.replicas.save_waiver import SaveWaiver
 from slurm_ft.train.replicas.streams import OneStreamWork
 from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
@@ -55,12 +57,9 @@ from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.runtime.communication import rendezvous
 from slurm_ft.train.runtime.communication.address import own_address, url_host
-from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
-from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.stopping import pause
-from slurm_ft.train.state.codec import deserialize
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 
@@ -117,14 +116,12 @@ class Manager(ManagerBase):
 
     # The optional parts, and when a Manager has them.
     _fence: fencing.FencedClient | None = None  # with the run's own Lighthouse
-    _directory: Directory | None = None  # in a run, if this is the rank's first Manager
-    _provider: Provider | None = None  # with a directory
-    _joiner: Joiner | None = None  # with a directory, if the peers were training at the start
     _watchdog: Watchdog | None = None  # with an agent, and an in-process gloo or NCCL group
     _failed_syncs: FailedSyncs | None = None  # with a controller
     _guard: IntervalGuard | None = None  # with DiLoCo or LocalSGD
 
     _unchecked_device: torch.device | None = None  # of the all-reduces since the last check
+    _catch_up = CatchUp()  # a PeerCatchUp in a run, if this is the rank's first Manager
     _server = DeferredServer()
     _last_sync_state = SyncState()
 
@@ -150,7 +147,7 @@ class Manager(ManagerBase):
         self._aborted_groups: list[object] = []
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
-        self._votes_before_save = 0
+        self._save_waiver = SaveWaiver()
         self._timer = work_time.create_timer()
         self._server = DeferredServer()
 
@@ -158,7 +155,6 @@ class Manager(ManagerBase):
         has_agent = id_seed is not None
         arguments = self._complete_arguments(args, kwargs, has_agent)
         directory = open_directory(arguments.arguments["checkpoint_transport"])
-        self._directory = directory
         with torchft_patches.stable_replica_id(id_seed), contextlib.ExitStack() as stack:
             if directory is not None:
                 stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
@@ -166,7 +162,7 @@ class Manager(ManagerBase):
 
         self._wrap_client(reuses_id=has_agent)
         if watched := survivors.watched(self):
-            self._watch_collectives(watched)
+            self._watch_collectives(watched, directory)
         self._heal_barrier = HealBarrier(self, self._watchdog)
         torchft_patches.log_first_error_only(self)
         if self.joining:
@@ -203,23 +199,25 @@ class Manager(ManagerBase):
     def _set_up_catching_up(self, directory: Directory) -> None:
         """Creates the parts that offer this rank's state to joining peers, and that fetch a peer's while it joins."""
         pause.announce(pause.PEERS)
-        self._provider = Provider(self, directory)
-        listeners = [self._provider.on_quorum]
+        provider = Provider(self, directory)
+        listeners = [provider.on_quorum]
+        joiner = None
         if self.joining:
-            self._joiner = Joiner(self, directory)
-            listeners.append(self._joiner.on_quorum)
+            joiner = Joiner(self, directory)
+            listeners.append(joiner.on_quorum)
+        self._catch_up = PeerCatchUp(directory, provider, joiner)
         self._view.client.listeners = listeners
 
-    def _watch_collectives(self, watched: survivors.WatchedManager) -> None:
+    def _watch_collectives(self, watched: survivors.WatchedManager, directory: Directory | None) -> None:
         """Creates the parts that end a wait for a lost or hung peer."""
         group = self._view.process_group
         if survivors.is_gloo(group):
             watched.reductions = Reductions(group)
         if isinstance(group, (torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL)):
             self._watchdog = Watchdog(self, watched)
-        if self._directory is not None:
-            self._directory.transport.is_aborted = watched.is_aborted
-            self._directory.transport.quorum_id = watched.quorum_id
+        if directory is not None:
+            directory.transport.is_aborted = watched.is_aborted
+            directory.transport.quorum_id = watched.quorum_id
         if has_controller():
             self._failed_syncs = FailedSyncs(self._view)
 
@@ -350,7 +348,7 @@ class Manager(ManagerBase):
     @property
     def step_seconds(self) -> float:
         """The usual time of a training step, or 0 if it is unknown."""
-        return self._provider.step_seconds if self._provider else 0.0
+        return self._catch_up.step_seconds
 
     def offer_state(self, summary: Any = None) -> None:
         """Lets joining peers fetch this rank's state until the next vote. Call it after each optimizer step.
@@ -358,25 +356,17 @@ class Manager(ManagerBase):
         Args:
             summary: A small value for their `peer_summary`. It must not change afterward.
         """
-        if self._provider is not None:
-            self._provider.summary = summary
-            self._provider.offer()
+        self._catch_up.offer(summary)
 
     def peer_summary(self) -> Any:
         """Returns the summary that a training peer has last offered, or None."""
-        if self._directory is None:
-            return None
-        for peer in self._directory.training_peers(summary=True):
-            if peer.summary:
-                return deserialize(peer.summary, "summary")
-        return None
+        return self._catch_up.peer_summary()
 
     def peer_step(self) -> int | None:
         """Returns the sync step of the training that this replica is joining, or None. Call it in all ranks."""
-        if self._joiner is None or not self.joining:
+        if not self.joining:
             return None
-        peer = self._joiner.leading_peer()
-        return peer.step if peer else None
+        return self._catch_up.peer_step()
 
     def before_prefetch(self) -> None:
         """Announces to hooks that a transfer outside the quorum may overwrite this rank's state."""
@@ -384,9 +374,9 @@ class Manager(ManagerBase):
     def transfer_is_moving(self) -> bool:
         """Returns whether the current quorum waits for a state transfer that makes progress."""
         quorum = self.last_quorum
-        if self._directory is None or quorum is None:
+        if not self._catch_up.has_peers or quorum is None:
             return False
-        return is_healing(quorum) and self._directory.transfer_is_moving(self._view.ranks_per_replica)
+        return is_healing(quorum) and self._catch_up.transfer_is_moving(self._view.ranks_per_replica)
 
     # --- DiLoCo and LocalSGD -----------------------------------------------------------------------------------------
 
@@ -399,10 +389,7 @@ class Manager(ManagerBase):
         protection.update(local_steps=True)
         self._guard = IntervalGuard(interval)
         self.checks_gradients = False
-        if self._directory is not None:
-            transport = self._directory.transport
-            transport.local_tensors = interval.local_tensors
-            transport.pickles_state = False  # a prefetch needs the tensors in place
+        self._catch_up.train_in_intervals(interval)
 
     @contextlib.contextmanager
     def local_step(self) -> Iterator[None]:
@@ -411,15 +398,13 @@ class Manager(ManagerBase):
         begins_interval = self.interval is not None and self.interval.sync.local_step == 0
         if begins_interval:
             self._pause_for_move()
-        if self._provider is not None:
-            self._provider.count_step()
-        if self._joiner and self.interval and self.joining:
-            self._joiner.after_first_step(self.interval)
+        self._catch_up.count_step()
+        if self.interval and self.joining:
+            self._catch_up.prefetch_for_interval(self.interval)
             self._server.start(self, NO_TIMEOUT)
         yield
         self.on_sync_event(SyncEvent.LOCAL_STEP_ENDED)
-        if self._directory is not None:
-            self._directory.transport.has_local_state = False  # a later heal needs a newer copy
+        self._catch_up.after_local_step()
         self.offer_state()
 
     # --- Moves, shutdown and errors ----------------------------------------------------------------------------------
@@ -437,7 +422,7 @@ class Manager(ManagerBase):
         move = pause.requested(pause.PEERS)
         if not move:
             return
-        can_pause = self._directory is not None and self.committed and self._view.rank == 0
+        can_pause = self._catch_up.has_peers and self.committed and self._view.rank == 0
         if can_pause:
             with self._timer.waiting():
                 pause.hold(move, self.current_step() - 1)
@@ -448,8 +433,7 @@ class Manager(ManagerBase):
             watched.is_shut_down = True
         self._digests.stop()
         super().shutdown(wait)
-        if self._directory is not None:
-            self._directory.transport.shutdown(wait)
+        self._catch_up.shutdown(wait)
 
     def report_error(self, e: Exception) -> None:
         """Records the error `e`, so that the current sync step does not commit, and aborts the process group."""
@@ -510,8 +494,9 @@ class Manager(ManagerBase):
             if self.joining:
                 self._join(allow_heal)
 
+            interval_seconds = self._catch_up.before_quorum(passes_follow=not self.computes_before_quorum)
             # A joining replica waits for a whole interval of its peers, which may exceed torchft's timeout.
-            needed_seconds = QUORUM_INTERVALS * self._prepare_for_joiners()
+            needed_seconds = QUORUM_INTERVALS * interval_seconds
             has_own_timeout = len(args) >= 2 or "timeout" in kwargs
             may_extend_timeout = needed_seconds > 0 and not has_own_timeout
             if may_extend_timeout and needed_seconds > self._view.timeouts["quorum_timeout"]:
@@ -538,10 +523,8 @@ class Manager(ManagerBase):
 
     def _needs_warm_up(self) -> bool:
         """Returns whether this replica joins its peers, and has to compile in a training step before it does."""
-        if self._joiner is None:
-            return False
-        has_run_a_pass = self.computes_before_quorum or self.sync_step_state.phase is not SyncPhase.STARTED
-        return not has_run_a_pass and self._joiner.needs_warm_up()
+        has_run_a_pass = self.computes_before_quorum or self._last_sync_state.phase is not SyncPhase.STARTED
+        return not has_run_a_pass and self._catch_up.needs_warm_up()
 
     def _start_warm_up(self) -> None:
         """Shows torchft a quorum that has failed, so that the all-reduces of this training step do nothing."""
@@ -554,23 +537,9 @@ class Manager(ManagerBase):
     def _join(self, may_heal: bool) -> None:
         """Starts to fetch the peers' state, and then contacts the Lighthouse."""
         prefetches_now = may_heal and self.interval is None  # with an interval, `local_step` does that
-        if self._joiner and prefetches_now:
-            self._joiner.before_first_quorum()
+        if prefetches_now:
+            self._catch_up.prefetch_for_step()
         self._server.start(self, NO_TIMEOUT)
-
-    def _prepare_for_joiners(self) -> float:
-        """Offers joining peers this rank's state if the passes follow the quorum.
-
-        Call it before a quorum request. Returns the seconds between two sync steps, or 0 if that is unknown.
-        """
-        if self._provider is None or self._directory is None:
-            return 0.0
-        own_seconds = self._provider.interval_seconds
-        peer_seconds = self._joiner.peer_interval if self._joiner else 0.0
-        if not self.computes_before_quorum:  # the state stays the same during the coming passes
-            self._provider.offer()
-            self._directory.transport.overlap = peer_seconds if peer_seconds else own_seconds
-        return max(own_seconds, peer_seconds)
 
     def _fail_step_if_member_missing(self) -> None:
         """Fails the sync step if a required member is alive, but not in this quorum.
@@ -705,7 +674,7 @@ class Manager(ManagerBase):
         if not timeout and self._watchdog is not None:
             timeout = NO_TIMEOUT  # a slow heal looks like a hung rank here, so leave that to the hang detector
         heals_before = self.heals  # with an asynchronous quorum, torchft loads a peer's state during the vote
-        with self._waiving_minimum_for_save():
+        with self._save_waiver.around_vote(self._view, len(self.members)):
             committed = bool(super().should_commit(timeout=timeout))
         self.on_sync_event(SyncEvent.VOTED, committed)
 
@@ -747,45 +716,13 @@ class Manager(ManagerBase):
         self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
             self._digests.on_commit(len(self.members))
-        if self._directory is not None and not self.committed:
-            self._directory.transport.on_failed_vote()
+        if not self.committed:
+            self._catch_up.on_failed_vote()
         if self._watchdog is not None:
             self._watchdog.on_vote(self.committed)
-        if self._provider is not None:
-            self._provider.on_vote()
-            if self.interval is None:
-                self._provider.count_step()
-
-    @contextlib.contextmanager
-    def _waiving_minimum_for_save(self) -> Iterator[None]:
-        """Lets the enclosed vote commit with too few replicas, if a requested checkpoint needs that."""
-        minimum = self._view.min_replica_size
-        if self._save_needs_waiver(minimum):
-            self._view.min_replica_size = 1
-        try:
-            yield
-        finally:
-            self._view.min_replica_size = minimum
-
-    def _save_needs_waiver(self, script_minimum: int) -> bool:
-        """Returns whether a checkpoint waits for the commit of a quorum that is too small. Call it once per vote.
-
-        A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
-        saves only after a commit may commit in it. A program with `on_save` first gets the chance to save without a
-        commit. A quorum below a higher minimum of the script forms at any time, so a periodic request waives none.
-        """
-        saver = local_saver()
-        if saver is None:
-            return False
-        waived_below = RankInfo.from_environ().min_replicas
-        if saver.requested:
-            waived_below = max(waived_below, script_minimum)
-        if not saver.waiting or len(self.members) >= waived_below:
-            return False
-        self._votes_before_save += 1
-        saves_only_after_commit = saver.callback is None
-        has_had_its_chance = self._votes_before_save > STEPS_AHEAD + 1
-        return saves_only_after_commit or has_had_its_chance
+        self._catch_up.after_vote()
+        if self.interval is None:  # otherwise `local_step` counts
+            self._catch_up.count_step()
 
     # --- Checks of this rank's state, before the all-reduces and the vote --------------------------------------------
 
@@ -796,7 +733,7 @@ class Manager(ManagerBase):
         """
         if self._view.quorum_future is not None:
             self.wait_quorum()
-        if self._would_use_torn_state():
+        if state_checks.would_use_torn_state(self._view.transport, self.errored):
             message = "a transfer has partly overwritten this rank's state, and no peer can heal it"
             self._fail_step_fatally(TornStateError(message))
         try:
@@ -805,41 +742,19 @@ class Manager(ManagerBase):
         except RuntimeError as error:
             self._fail_step_fatally(error)
 
-    def _would_use_torn_state(self) -> bool:
-        """Returns whether this rank's state is partly overwritten, and cannot wait for another heal."""
-        transport = self._view.transport
-        if not getattr(transport, "torn", False):
-            return False
-        is_taken_for_donor = transport.asked_while_torn
-        step_would_commit = self.errored() is None
-        return bool(is_taken_for_donor or step_would_commit)
-
     def _check_step(self) -> None:
-        """Raises if this rank missed its replica's heal, and blocks a commit that would restart training from step 0.
-
-        torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
-        is behind never heals.
-        """
+        """Raises if this rank missed its replica's heal, and blocks a commit that would restart training at step 0."""
         if self.sync_step_state.phase is not SyncPhase.REQUESTED:  # once per quorum, because a commit advances the step
             return
         self.on_sync_event(SyncEvent.STATE_CHECKED)
         quorum = self.last_quorum
         if quorum is None or self.errored() is not None:
             return
-        step = self.current_step()
-        if step != quorum.max_step:
-            raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum.max_step}")
-        if self._fence is None:  # with a fence, the controller knows who has a state
-            self._fail_step_if_starting_over(quorum.max_step)
-        elif quorum.lineage and self.lineage != quorum.lineage:
-            raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
-
-    def _fail_step_if_starting_over(self, step: int) -> None:
-        """Fails sync step 0 of a restarted replica while another replica, which may have trained, is alive."""
-        would_start_over = step == 0 and RankInfo.from_environ().is_restart
-        if not would_start_over:
+        is_fenced = self._fence is not None
+        state_checks.require_healed(quorum, self.current_step(), self.lineage if is_fenced else None)
+        if is_fenced:  # the controller then knows who has a state
             return
-        others = outsiders.find_all(self.members)
+        others = state_checks.find_possibly_trained(quorum.max_step, self.members)
         if others:
             self._fail_step(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
 

@@ -20,7 +20,7 @@ from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.train import keep
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
-from slurm_ft.train.replicas.healing.catch_up import copies, provider
+from slurm_ft.train.replicas.healing.catch_up import coordinator, copies, provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
@@ -224,7 +224,8 @@ def donor_copies_into_pinned_memory():
     copies.host_buffer = host_buffer
     donor, joiner = (PeerTransport(LONG, host="127.0.0.1", key=b"k" * 32, stall=TIMEOUT) for _ in range(2))
     with training() as run:
-        run.manager._provider = provider.Provider(run.manager, mock.Mock(transport=donor, replica=0))
+        offering = provider.Provider(run.manager, mock.Mock(transport=donor, replica=0))
+        run.manager._catch_up = coordinator.PeerCatchUp(mock.Mock(), offering, joiner=None)
         for step in (3, 4):
             joiner.query(donor.metadata(), {"copy": step})
         states = {}

@@ -155,7 +155,7 @@ def titan_joiner(replicas, *arguments):
 
     def announce(manager, may_heal):
         join(manager, may_heal)
-        manager._joiner._poll_donors(prefetch=True)
+        manager._catch_up.joiner._poll_donors(prefetch=True)
         train_workers._gather(replicas)
         Path(os.environ["SLURM_FT_RUN"], "joined").touch()
 

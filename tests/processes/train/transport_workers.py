@@ -552,6 +552,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     import torchft
 
     from slurm_ft.train import ft
+    from slurm_ft.train.replicas.save_waiver import SaveWaiver
     from slurm_ft.train.replicas.sync_state import SyncState
 
     manager = object.__new__(ft.Manager)
@@ -560,6 +561,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     manager._client = mock.Mock(quorum=None)
     manager._quorum_future = None
     manager._timer = mock.Mock()
+    manager._save_waiver = SaveWaiver()
     manager.report_error = mock.Mock()
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
     with (

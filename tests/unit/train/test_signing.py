@@ -60,7 +60,7 @@ REVIEWED = {
     "train/single_replica/script_checkpoints.py": (2, KEPT),
     "train/single_replica/step_state.py": (1, KEPT),
     "train/replicas/healing/transport/pickled.py": (1, SIGNED),
-    "train/replicas/manager.py": (1, AUTHENTICATED),
+    "train/replicas/healing/catch_up/coordinator.py": (1, AUTHENTICATED),
     "train/replicas/optimizer/checkpoints.py": (3, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),

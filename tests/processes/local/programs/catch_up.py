@@ -129,7 +129,7 @@ for step in range(1, 10**6):
     moments = digest(value for state in inner.state.values() for value in state.values())
     kind = "step" if manager.syncs == syncs else "commit" if manager.committed else "failed"
     trained["overlap"] = transport.overlap
-    trained["offered"] = manager._provider._state_offer.step
+    trained["offered"] = manager._catch_up.provider._state_offer.step
     trained["received"] = manager._checkpoint_transport.bytes_received
     weights = digest(model.parameters())
     healed = manager.heals > heals

@@ -231,7 +231,7 @@ class SyncStep(Step):
         self._shown_step = self.manager.current_step()
         if healed:  # in all ranks, so that they request the next quorum in the same place
             self._early.end_pause()
-        if jumped and not self._heals.is_healed:  # the previewed peers are gone, so return to the own position
+        if jumped and not self._heals.is_healed:  # the previewed peers are gone
             self.state.load_loop_state(self.state.loop_state())
         return healed, jumped
 

@@ -10,7 +10,8 @@ Checkpoints are the files written with `torch.save`, safetensors or `torch.distr
 such as `.ckpt`, `.pkl` or `.npz`. An attempt has resumed if it loads a recent checkpoint before its third optimizer
 step. Trainer, Lightning and torchft programs need no guard.
 
-This module has the hooks, and protects the files. written_files.py records them, and resume_decision.py decides.
+This module only passes the program's actions on. resume_decision.py decides, and may end the run. written_files.py
+records the new files, and file_protector.py sets the earlier ones aside.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from collections.abc import Callable
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.run_folder.preserved import PreservedFile
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import restoring
+from slurm_ft.train.runtime.guards.file_protector import FileProtector
 from slurm_ft.train.runtime.guards.guarded_attempt import GuardedAttempt
 from slurm_ft.train.runtime.guards.resume_decision import ResumeDecision
 from slurm_ft.train.runtime.guards.written_files import WrittenFiles, may_write_checkpoints
-from slurm_ft.train.runtime.monitors.own_saves import OTHER_SUFFIXES, is_checkpoint_name
+from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.train.runtime.monitors.weights import STEPS
 
 
@@ -43,12 +44,11 @@ class CheckpointGuard:
         report: Callable[[str, str], None] = warn,
         on_resume: Callable[[Any], None] = lambda file: None,
     ) -> None:
-        self._report = report
         self._attempt = GuardedAttempt(run, replica, rank)
-        self._earlier = self._attempt.earlier
         self._decision = ResumeDecision(self._attempt, report, on_resume)
         self._written = WrittenFiles(self._attempt, self._decision)
-        if self._earlier.by_identity:
+        self._protector = FileProtector(self._attempt, report)
+        if self._attempt.earlier.by_identity:
             self._watch_files()
 
     @property
@@ -64,11 +64,9 @@ class CheckpointGuard:
         that was written repeatedly. If it reads no earlier file, the job fails before it overwrites a file with such a
         name or replaces a file by renaming. In other cases it runs on, and a warning says where the files are kept.
         """
-        self._attempt.is_checkpointable = True
-        self._attempt.must_resume = must_resume
+        self._attempt.mark_checkpointable(must_resume)
         if self._attempt.counts_any_file:  # its state may be as small as a counter
-            saved = [link for link in self._earlier.by_identity.values() if link.steps is not None]
-            self._earlier.resume_points.update(saved)
+            saved = self._attempt.earlier.accept_any_checkpoint()
             self._written.add_recorded(link.path for link in saved)
         self._watch_files()
 
@@ -76,11 +74,11 @@ class CheckpointGuard:
 
     def before_update(self, optimizer: Any, step: int) -> None:
         is_first = not self._attempt.steps
-        self._attempt.steps = step
+        self._attempt.record_step(step)
         if step > STEPS:
             return
         with contextlib.suppress(OSError):
-            self._decision.decide(is_final=step == STEPS)
+            self._decision.on_early_step(is_last=step == STEPS)
             if is_first:
                 self._written.on_first_step()
         if not restoring.restores_state():
@@ -92,12 +90,11 @@ class CheckpointGuard:
             return
         self._watch_files()
         with contextlib.suppress(OSError):
-            if not self._earlier.steps:  # a program without an optimizer shows no other sign of training
-                self._decision.decide(is_final=True)
+            self._decision.on_save()
             self._written.record_checkpoint(path)
         if observer.is_path(file):
             with contextlib.suppress(OSError):
-                self._protect(path, in_place=True)
+                self._before_destroy(path, in_place=True)
 
     def after_load(self, file: Any) -> None:
         path = observer.path_of(file)
@@ -107,6 +104,7 @@ class CheckpointGuard:
             self._decision.on_load(file, path)
 
     def _watch_files(self) -> None:
+        """Subscribes to all file operations. Call it as soon as there may be a checkpoint; repeating it is harmless."""
         observer.before_write.subscribe(self._before_write)
         observer.before_read.subscribe(self._before_read)
         observer.before_rename.subscribe(self._before_rename)
@@ -118,55 +116,34 @@ class CheckpointGuard:
             with contextlib.suppress(OSError):
                 self._written.on_create(path)
         if flags & os.O_TRUNC:
-            self._protect(path, in_place=True)
+            self._before_destroy(path, in_place=True)
 
     def _before_read(self, path: str, is_raw: bool) -> None:
         if not self._decision.is_open:
             return
         if is_checkpoint_name(path):
             self._decision.on_open(path)
-        may_be_plain_load = self._attempt.counts_any_file and not self._decision.has_resumed
-        if may_be_plain_load or os.path.splitext(path)[1] in OTHER_SUFFIXES:
+        if self._decision.counts_read_as_load(path):
             self.after_load(path)
 
     def _before_rename(self, source: str, new: str) -> None:
         old = os.path.realpath(source)
-        if self._earlier.is_place_to_keep(new):  # `_protect` renames it
+        if self._attempt.earlier.is_place_to_keep(new):  # the protector's own renaming
             return
         with contextlib.suppress(OSError):
             self._written.on_rename(old, new)
-        self._protect(new, in_place=False, is_atomic=True)
+        self._before_destroy(new, in_place=False, is_atomic=True)
 
     def _before_remove(self, path: str) -> None:
-        self._protect(path, in_place=False)
+        self._before_destroy(path, in_place=False)
 
-    # Protecting the earlier files
-
-    def _protect(self, path: str, in_place: bool, is_atomic: bool = False) -> None:
-        """Makes sure that destroying `path` destroys no preserved file. An empty file may take its place."""
-        if not self._earlier.by_identity:
+    def _before_destroy(self, path: str, in_place: bool, is_atomic: bool = False) -> None:
+        """Handles a path that is about to lose its content. If that is an earlier file, the decision comes first."""
+        threatened = self._protector.find(path, in_place)
+        if threatened is None:
             return
-        link = self._earlier.find(os.stat(path, follow_symlinks=in_place))
-        path = os.path.realpath(path)
-        if link is None or path == os.path.realpath(link.kept):
-            return
-        if self._attempt.must_resume_from_any_file and link in self._earlier.resume_points:
-            if is_atomic:  # a program takes that care with its state
-                self._earlier.known_checkpoints.add(link)
-            if self._earlier.is_likely_state(link):
-                self._decision.decide(is_final=True)
-        if not link.is_linked and not self._is_still_preserved(link):
-            return
-        try:
-            link.set_aside(path, in_place)
-        except FileNotFoundError:  # another rank was faster
-            pass
-        except OSError as error:
-            self._report("not_preserved", f"cannot keep {path} from being overwritten or deleted: {error.strerror}")
-
-    def _is_still_preserved(self, link: PreservedFile) -> bool:
-        """Returns False once some rank has resumed, and has dropped the links."""
-        return any(link in series.links() for series in self._attempt.all_series())
+        self._decision.before_destroy(threatened.link, is_atomic)
+        self._protector.set_aside(threatened)
 
 
 _installed: list[CheckpointGuard] = []

@@ -47,6 +47,15 @@ class EarlierFiles:
                 self.steps = preserved.steps_of(links)
                 self.known_checkpoints = {link for link in links if _is_known_checkpoint(link)}
 
+    def accept_any_checkpoint(self) -> list[PreservedFile]:
+        """Makes each recorded checkpoint a resume point, however old or small it is. Returns these checkpoints."""
+        saved = [link for link in self.by_identity.values() if link.steps is not None]
+        self.resume_points.update(saved)
+        return saved
+
+    def add_known_checkpoint(self, link: PreservedFile) -> None:
+        self.known_checkpoints.add(link)
+
     def find(self, status: os.stat_result) -> PreservedFile | None:
         """Returns the preserved file that has this status, if any."""
         return self.by_identity.get((status.st_ino, status.st_mtime_ns))

@@ -7,7 +7,7 @@ from slurm_ft.train.runtime.guards.earlier_files import EarlierFiles
 
 
 class GuardedAttempt:
-    """One rank's attempt. Only its `CheckpointGuard` sets the attributes.
+    """One rank's attempt. Its `CheckpointGuard` tells it what happens, and the other parts only read it.
 
     Attributes:
         earlier: The files of the attempts before it.
@@ -24,6 +24,13 @@ class GuardedAttempt:
         self.steps = 0
         self.is_checkpointable = False
         self.must_resume = False
+
+    def record_step(self, step: int) -> None:
+        self.steps = step
+
+    def mark_checkpointable(self, must_resume: bool) -> None:
+        self.is_checkpointable = True
+        self.must_resume = must_resume
 
     @property
     def counts_any_file(self) -> bool:

@@ -72,8 +72,7 @@ class WrittenFiles:
         self._checkpoints[path] = attempt.steps
         if path in self._other_files:
             self._other_files[path] = True
-        if attempt.steps or self._decision.may_have_resumed:
-            self._decision.decide(is_final=True)
+        self._decision.on_new_checkpoint()
         steps = self._decision.earlier_steps + attempt.steps
         attempt.current_series().record(attempt.rank, path=path, steps=steps, trained=attempt.steps > 0)
         self._folders.add(os.path.dirname(path))

@@ -11,7 +11,8 @@ import os
 
 from slurm_ft.core import save_interval
 from slurm_ft.errors import UsageError
-from slurm_ft.train.recovery.saver import Callback, Saver, local_saver
+from slurm_ft.train.recovery.save_callback import Callback
+from slurm_ft.train.recovery.saver import Saver, local_saver
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors import protection
 
@@ -47,8 +48,8 @@ def on_save_by_default(save: Callback, every: str, keep: int) -> None:
 def _register(saver: Saver, save: Callback, every: str, keep: int) -> None:
     protection.update(resumes=True)
     saver.register(every, keep)
-    saver.callback = save
-    progress.step_reported.subscribe(saver.at_step)
+    saver.runner.callback = save
+    progress.step_reported.subscribe(saver.runner.at_step)
 
 
 def check_save_options(every: str | int, keep: int) -> None:

@@ -33,7 +33,7 @@ class PendingCheckpoint:
     this replica was the writer. Only a `removable` checkpoint is subject to the controller's retention.
     """
 
-    def __init__(self, id: str, step: int, own: bool, final: bool, removable: bool) -> None:
+    def __init__(self, id: str, step: int, own: bool, final: bool, removable: bool, all_ranks: bool = True) -> None:
         self.id = id
         self.step = step
         self.own = own
@@ -43,8 +43,39 @@ class PendingCheckpoint:
         self.flushed: Future[None] | None = None  # set if the caller has started to flush the files
         self.format = ""  # if set, retention deletes only the files of this format
         self.overwritten = False  # a state that is not finite has replaced what was at the path
-        self.all_ranks = True  # False if only the ranks that accept requests take part
+        self.all_ranks = all_ranks  # False if only the ranks that accept requests take part
         self._finished = False
+
+    def use_titan_format(self) -> None:
+        """Declares that the files have the format of titan/saves.py, which the controller's retention may delete."""
+        self.removable = True
+        self.format = "titan"
+
+    def exempt_from_retention(self) -> None:
+        self.removable = False
+
+    def add_write(self, folder: str, write: Future[bool], final: bool, id: str) -> None:
+        """Adds a call of `ReplicatedOptimizer.save`, and announces it if it is running. `id` may replace the ID."""
+        if id:
+            self.id = id
+        self.writes[folder] = write
+        self.final |= final
+        if not write.done():
+            self.announce(folder)
+
+    def share_writes_of(self, other: PendingCheckpoint) -> None:
+        self.writes = other.writes
+
+    def update_from_script(self, step: int, final: bool, flushed: Future[None] | None) -> None:
+        """Takes over what the script says about the checkpoint once it has written it."""
+        self.step = int(step)
+        self.flushed = flushed
+        self.final = self.final or final
+
+    def fail_as_overwritten(self, path: str, wrote: bool, error: str) -> None:
+        """Reports that an unusable state has replaced what was at `path`."""
+        self.overwritten = True
+        self.finish(path, wrote, error)
 
     def announce(self, folder: str = "", began: float | None = None) -> None:
         """Reports that the write has begun, at the monotonic time `began` or now.

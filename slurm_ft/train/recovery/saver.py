@@ -1,6 +1,7 @@
 """Decides when a rank writes a checkpoint, and reports the result to the agent.
 
-All ranks of a replica must save at the same training step. save_agreement.py sees to that.
+All ranks of a replica must save at the same training step, which save_schedule.py chooses. own_checkpoints.py handles
+the checkpoints without a request, and save_callback.py runs the callback of `on_save`.
 
 This module uses torch only if the program has imported it.
 
@@ -11,87 +12,63 @@ write. With several ranks, requests stop reaching the script two training steps 
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
-import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
-from slurm_ft import env
-from slurm_ft.core import save_interval
 from slurm_ft.train.recovery.finite_check import has_diverged
-from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
+from slurm_ft.train.recovery.own_checkpoints import OwnCheckpoints
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.recovery.save_agreement import SaveAgreement
-from slurm_ft.train.recovery.save_requests import Requests, StepInterval
-from slurm_ft.train.runtime import managers, progress
+from slurm_ft.train.recovery.save_callback import Callback, CallbackRunner
+from slurm_ft.train.recovery.save_options import interval_steps
+from slurm_ft.train.recovery.save_requests import Requests
+from slurm_ft.train.recovery.save_schedule import DueSave, SaveSchedule
+from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.rendezvous import replica_store
-from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import pause, sigterm
-from slurm_ft.util.files import absolute
 
 DEFAULT_INTERVAL = "30m"
 NOT_FINITE = "the training state is not finite (NaN or infinity)"
 
-Callback = Callable[[int], "str | os.PathLike[str] | None"]
-
-
-class _OwnCheckpoints:
-    """The checkpoints that the program writes without a request.
-
-    Their IDs come from the step and a count, and so are equal in all ranks.
-    """
-
-    def __init__(self) -> None:
-        self._counts: dict[int, int] = {}
-        self.last_of_optimizer: PendingCheckpoint | None = None
-
-    def open(self, step: int, final: bool, removable: bool) -> PendingCheckpoint:
-        count = self._counts.get(step, 0) + 1
-        self._counts[step] = count
-        removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
-        return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
-
-    def written_by_optimizer(self, step: int, path: str) -> PendingCheckpoint | None:
-        """Returns the last checkpoint of `optimizer.save`, if it has this step or this path."""
-        last = self.last_of_optimizer
-        if last is None:
-            return None
-        if absolute(path) in last.writes or last.step == step:
-            return last
-        return None
-
 
 class Saver:
     """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica.
+
+    A script, or `runner` on its behalf, opens a checkpoint with `due` and ends it with `answer`. Only that checkpoint
+    is kept here. A trainer that coordinates its ranks itself reads `waiting`, and finishes what `begin` returns. Any
+    new checkpoint satisfies the periodic request.
 
     `receive_request` runs in a thread of the agent's channel, and only stores an ID. The methods that start or end a
     checkpoint belong to the training thread. A `PendingCheckpoint` may be finished in any thread.
     """
 
     def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
-        self._agreement = SaveAgreement(rank, ranks, store or replica_store)
-        self._registered = False
-        self._is_postponing = False
         self._requests = Requests()
-        self._interval = StepInterval()
-        self._own = _OwnCheckpoints()
+        self._schedule = SaveSchedule(self._requests, SaveAgreement(rank, ranks, store or replica_store))
+        self._own = OwnCheckpoints()
+        self._registered = False
         self._current: PendingCheckpoint | None = None  # the request that the script is answering
 
-        self.callback: Callback | None = None
+        self.runner = CallbackRunner(self)
         self.used_by_script = False
         self.written_step: int | None = None  # of the last checkpoint that the script has written
 
     @property
+    def callback(self) -> Callback | None:
+        """The function that answers the requests, if any."""
+        return self.runner.callback
+
+    @property
     def every_steps(self) -> int | None:
         """The interval between periodic checkpoints, if it is a number of training steps."""
-        return self._interval.steps
+        return self._schedule.interval.steps
 
     @every_steps.setter
     def every_steps(self, steps: int | None) -> None:
-        self._interval.steps = steps
+        self._schedule.interval.steps = steps
 
     def register(self, every: str = "", keep: int = 0) -> None:
         """Tells the agent that this rank accepts checkpoint requests.
@@ -114,18 +91,9 @@ class Saver:
     def hand_to_script(self) -> None:
         """Records that the script answers requests itself. A default callback ends, with its interval and retention."""
         if self.callback is not None and not self.used_by_script:
-            self.callback = None
+            self.runner.callback = None
             self._registered = False
         self.used_by_script = True
-
-    @contextlib.contextmanager
-    def postponing(self) -> Iterator[None]:
-        """Keeps the enclosed calls of `report` from running the callback."""
-        self._is_postponing = True
-        try:
-            yield
-        finally:
-            self._is_postponing = False
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
         """Stores the agent's request. A periodic one is dropped while a checkpoint is being written."""
@@ -140,53 +108,24 @@ class Saver:
 
         Call it once per step, with the step if all ranks know it.
         """
-        self._agreement.polls += 1
+        self._schedule.count_step()
         sigterm.outlive_preemption()
         self.answer_if_written()
         if self._current is not None:
             return True
-        if managers.catching_up():  # its untrained weights must not become the newest checkpoint
+        save = self._schedule.poll(step)
+        if save is None:
             return False
-        has_other_ranks = self._agreement.connect()
-        self._agreement.share_divergence()
-        if step is None:
-            step = int(progress.latest.get("step", self._agreement.polls))
-            request = self._agree_without_common_step(step, has_other_ranks)
-        else:
-            request = self._agree_at_common_step(int(step))
-        if not request:
-            return False
-        return self._start_answer(step, request, has_other_ranks)
+        return self._start_answer(save)
 
-    def _agree_at_common_step(self, step: int) -> str | None:
-        """Returns the request to answer in a step that all ranks know. Each rank then applies the interval itself."""
-        is_interval_over = self._interval.advance(step)
-        request = self._agreement.agreed_request(self._answerable_request())
-        if not request and is_interval_over:
-            return self._interval_request(step)
-        return request
-
-    def _agree_without_common_step(self, step: int, has_other_ranks: bool) -> str | None:
-        """Returns the request to answer if rank 0 may be the only one that reports steps.
-
-        Rank 0 applies the interval ahead of time, and the ranks agree on that like on a periodic request.
-        """
-        decided_step = step + STEPS_AHEAD if has_other_ranks else step
-        if self._interval.advance(decided_step):
-            self._requests.receive_periodic(self._interval_request(decided_step))
-        return self._agreement.agreed_request(self._answerable_request())
-
-    def _interval_request(self, step: int) -> str:
-        """Returns the ID of the request that the step interval makes."""
-        return f"step-{step}.{self._agreement.polls}"
-
-    def _start_answer(self, step: int, request: str, has_other_ranks: bool) -> bool:
+    def _start_answer(self, save: DueSave) -> bool:
         """Opens the checkpoint for a request. Returns False if that has failed, because the state is not finite."""
-        pending = self._open(step, request)
-        # A script may register its callback in rank 0 alone. But without torch.distributed nothing keeps the ranks in
-        # step, and at a periodic checkpoint one that has not registered may just be starting late.
-        pending.all_ranks = not has_other_ranks and not self._requests.is_awaited(request)
-        if self._agreement.replica_has_diverged():  # the script might overwrite its last good checkpoint
+        self._requests.drop_periodic()
+        self._requests.mark_answered(save.request)
+        pending = PendingCheckpoint(
+            save.request, save.step, own=False, final=False, removable=True, all_ranks=save.all_ranks
+        )
+        if self._schedule.replica_has_diverged():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False
         self._current = pending
@@ -197,20 +136,6 @@ class Saver:
         """Ends the request being answered if the script has called `optimizer.save` without `saved`."""
         if self._current is not None and self._current.writes:
             self.answer(self._current.step, "", True, "")
-
-    def _answerable_request(self) -> str | None:
-        """Returns the ID of the unanswered request, unless an answer could lose work. That waits for a later quorum.
-
-        An outdated state would become the newest checkpoint. After a failed link, the writer may have been stopped.
-        """
-        waiting = self.waiting
-        if not waiting:
-            return None
-        if managers.is_outdated() or managers.link_failed():
-            return None
-        if self._agreement.is_deciding and managers.is_left_behind():
-            return None
-        return waiting
 
     @property
     def answering(self) -> str:
@@ -241,43 +166,29 @@ class Saver:
         is written to `titan_folder` in the format of titan/saves.py. `began` is the monotonic time at which a write
         has begun that is reported only now.
         """
-        pending = self._open(step, request, final, removable=False)
+        self._requests.drop_periodic()
+        if request:
+            self._requests.mark_answered(request)
+            pending = PendingCheckpoint(request, int(step), own=False, final=final, removable=False)
+        else:
+            pending = self._own.open(step, final, removable=False)
         if titan_folder:
-            pending.removable = True
-            pending.format = "titan"
+            pending.use_titan_format()
         pending.announce(titan_folder, began)
         return pending
 
-    def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:
-        """Returns a new checkpoint that answers `request`, or one of the program's own."""
-        self._requests.drop_periodic()  # any checkpoint satisfies it
-        step = int(step)
-        if not request:
-            return self._own.open(step, final, removable)
-        self._requests.mark_answered(request)
-        return PendingCheckpoint(request, step, own=False, final=final, removable=removable)
-
     def track(self, step: int, folder: str, write: Future[bool], final: bool, id: str = "") -> None:
         """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
-        pending = self._current
-        if pending is None:
-            pending = self._open(step, final=final)
-        if id:
-            pending.id = id
-        pending.writes[folder] = write
-        pending.final |= final
-        if not write.done():
-            pending.announce(folder)
-        if pending.own:
-            protection.update(resumes=True, own_checkpoints=not final)
-            self._own.last_of_optimizer = pending
-            if final or not write.done():
-                pending.finish(folder)
+        if self._current is not None:
+            self._current.add_write(folder, write, final, id)
+        else:
+            self._requests.drop_periodic()
+            self._own.track_optimizer_write(step, folder, write, final, id)
 
     def protect(self) -> None:
         """Exempts the checkpoint that is being written from the controller's retention."""
         if self._current is not None:
-            self._current.removable = False
+            self._current.exempt_from_retention()
 
     def answer(
         self, step: int, path: str, wrote: bool, error: str, final: bool = False, flushed: Future[None] | None = None
@@ -290,70 +201,19 @@ class Saver:
         pending = self._current
         self._current = None
         if pending is None:
-            pending = self._open_own(step, path, wrote, final)
+            self._requests.drop_periodic()
+            pending = self._own.open_for_script(step, path, wrote, final)
         if pending is None:
             return
-        pending.step = int(step)
-        pending.flushed = flushed
-        pending.final = pending.final or final
+        pending.update_from_script(step, final, flushed)
         is_unchecked = not error and not pending.writes  # `optimizer.save` checks the state itself
         if is_unchecked and has_diverged():
-            error = NOT_FINITE
-            pending.overwritten = True
+            pending.fail_as_overwritten(path, wrote, NOT_FINITE)
+            return
         pending.finish(path, wrote, error)
         if not error:
             self.written_step = pending.step if wrote else None
             pause.hold(pending.id, pending.step)
-
-    def _open_own(self, step: int, path: str, wrote: bool, final: bool) -> PendingCheckpoint | None:
-        """Opens a checkpoint that the script reports by itself. Returns None if `optimizer.save` has reported it."""
-        pending = self._open(step, final=final)
-        reported = self._own.written_by_optimizer(step, path)
-        if reported is not None:
-            names_other_path = bool(path) and absolute(path) not in reported.writes
-            if not final and not names_other_path:
-                return None
-            pending.writes = reported.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
-        if final and wrote and not pending.writes:
-            pending.announce()  # the run fails if another rank dies before it has reported its part
-        return pending
-
-    def at_step(self, step: int) -> None:
-        """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
-        if self.callback is None or self._is_postponing:
-            return
-        if not self.due(step):
-            return
-        try:
-            path = self.callback(step)
-            error = ""
-        except (KeyboardInterrupt, SystemExit, GeneratorExit):
-            raise
-        except BaseException as failure:  # torch's CheckpointException is no Exception
-            traceback.print_exc()  # a failed checkpoint must not stop training
-            path = None
-            error = describe(failure)
-        if self._current is None:  # the callback has called saved()
-            return
-        location = os.fspath(path) if isinstance(path, (str, os.PathLike)) else ""
-        self.answer(step, location, wrote=not error, error=error)
-
-
-def _option(name: str) -> Any:
-    return json.loads(os.environ.get(env.SAVES) or "{}").get(name)
-
-
-def interval_steps(default: str = "") -> int | None:
-    """Returns `--save-every` if it is a number of steps. The controller handles durations."""
-    interval = save_interval.parse_interval(_option("every") or default)
-    if interval is None or not interval.steps:
-        return None
-    return interval.steps
-
-
-def _has_keep_saves_option() -> bool:
-    keep = _option("keep")
-    return keep is not None and keep >= 0
 
 
 _saver: Saver | None = None

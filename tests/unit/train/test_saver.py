@@ -47,12 +47,12 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
 def test_single_rank_answers_a_request_once(wire: Wire) -> None:
     saver = Saver(0, 1)
     steps = []
-    saver.callback = lambda step: steps.append(step) or f"/ckpt/{step}"
-    saver.at_step(1)
+    saver.runner.callback = lambda step: steps.append(step) or f"/ckpt/{step}"
+    saver.runner.at_step(1)
     saver.receive_request({"id": "a"})
-    saver.at_step(2)
+    saver.runner.at_step(2)
     saver.receive_request({"id": "a"})  # said again by a controller that has not got the answer
-    saver.at_step(3)
+    saver.runner.at_step(3)
     assert steps == [2]
     assert wire.sent == [{"id": "a", "step": 2, "path": "/ckpt/2", "wrote": True, "error": ""}]
 
@@ -65,11 +65,11 @@ def test_single_rank_answers_a_request_once(wire: Wire) -> None:
 def test_replica_that_was_left_behind_saves_after_its_heal(wire, monkeypatch, quorum, saved_step):
     status = LighthouseStatus(quorum)
     saver = Saver(0, 1)
-    saver.callback = lambda step: "/ckpt/latest"
+    saver.runner.callback = lambda step: "/ckpt/latest"
     saver.receive_request({"id": "a"})
     for step in (15, 51):
         monkeypatch.setattr(managers, "is_left_behind", lambda step=step: status.has_passed("own", step))
-        saver.at_step(step)
+        saver.runner.at_step(step)
     assert [answer["step"] for answer in wire.sent] == [saved_step]
 
 
@@ -83,18 +83,18 @@ def test_callback_error_is_reported_and_truncated(wire: Wire, failure: BaseExcep
         raise failure
 
     saver = Saver(0, 1)
-    saver.callback = save
+    saver.runner.callback = save
     saver.receive_request({"id": "a"})
-    saver.at_step(1)
+    saver.runner.at_step(1)
     assert wire.sent[0]["error"].startswith(f"{type(failure).__name__}: full")
     assert len(wire.sent[0]["error"]) <= MAX_ERROR_LENGTH
 
 
 def test_callback_result_need_not_be_a_path(wire: Wire) -> None:
     saver = Saver(0, 1)
-    saver.callback = lambda step: object()  # type: ignore[assignment, return-value]  # as dcp.save gives Metadata
+    saver.runner.callback = lambda step: object()  # type: ignore[assignment, return-value]  # as dcp.save gives Metadata
     saver.receive_request({"id": "a"})
-    saver.at_step(1)
+    saver.runner.at_step(1)
     assert (wire.sent[0]["path"], wire.sent[0]["wrote"]) == ("", True)
 
 
@@ -104,8 +104,8 @@ def test_closed_store_does_not_stop_training(wire: Wire) -> None:
             raise RuntimeError("Connection reset by peer")
 
     saver = Saver(1, 2, Gone)
-    saver.callback = str
-    saver.at_step(1)
+    saver.runner.callback = str
+    saver.runner.at_step(1)
     assert wire.sent == []
 
 
@@ -134,9 +134,9 @@ def test_failed_checkpoint_does_not_stop_training(wire: Wire) -> None:
         raise OSError("no space")
 
     saver = Saver(0, 1)
-    saver.callback = full
+    saver.runner.callback = full
     saver.receive_request({"id": "a"})
-    saver.at_step(5)
+    saver.runner.at_step(5)
     assert wire.sent[0]["error"] == "OSError: no space" and not wire.sent[0]["wrote"]
 
 
@@ -194,9 +194,9 @@ def test_checkpoint_is_flushed_before_it_is_reported(
 
     monkeypatch.setattr(os, "fsync", fsync)
     saver = Saver(0, 1)
-    saver.callback = lambda step: tmp_path
+    saver.runner.callback = lambda step: tmp_path
     saver.receive_request({"id": "a"})
-    saver.at_step(1)
+    saver.runner.at_step(1)
     assert reports_at_flush == {str(tmp_path / "model.pt"): 0, str(tmp_path): 0, str(tmp_path.parent): 0}
     assert [report["error"] for report in wire.sent] == [""]
 

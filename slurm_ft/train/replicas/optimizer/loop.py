@@ -110,7 +110,7 @@ class Loop:
             votes = sync.manager.syncs
 
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
-            with saver.postponing() if saver else contextlib.nullcontext():
+            with saver.runner.postponing() if saver else contextlib.nullcontext():
                 yield step
 
             self._end_iteration(step, votes)

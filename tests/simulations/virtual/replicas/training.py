@@ -248,7 +248,7 @@ class Training:
         pause("resumes")
         while loop.current_step() < script.steps:
             pause(f"begins step {loop.current_step() + 1}")
-            with local_saver().postponing():  # titan reports a step as it heals, but has no `on_save`
+            with local_saver().runner.postponing():  # titan reports a step as it heals, but has no `on_save`
                 committed = loop.train()
             if committed:
                 loop.witness.check_weights(loop.weights())

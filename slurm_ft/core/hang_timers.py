@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.core.step_times import StepTimes
@@ -27,6 +28,9 @@ class HangTimers:
         self.voted_at: dict[int, float] = {}
         self.waited_at: dict[int, float] = {}
         self.waiting_ranks: dict[int, dict[int, int]] = {}
+        self._reporting: set[int] = set()  # the replicas that report training steps or commits
+
+    # Signs of life
 
     def forget(self, replica: int) -> None:
         """Forgets the replica's previous attempt."""
@@ -34,6 +38,39 @@ class HangTimers:
         self.stepped_at.pop(replica, None)
         self.voted_at.pop(replica, None)
         self.waiting_ranks.pop(replica, None)
+        self._reporting.discard(replica)
+
+    def adopt(self, replica: int, now: float) -> None:
+        """Starts the timer of a replica that is known to report its progress."""
+        self._reporting.add(replica)
+        self.step_times[replica] = StepTimes(now)
+
+    def reported(self, replica: int, now: float, steps: int, step_seconds: float) -> None:
+        """Records a reported training step or commit."""
+        if replica not in self._reporting:
+            self._reporting.add(replica)
+            self.step_times.pop(replica, None)  # reports may be much rarer than optimizer steps
+        self.advance(replica, now, steps, step_seconds)
+
+    def optimizer_stepped(self, replica: int, now: float, may_count_as_move: bool) -> None:
+        """Records an optimizer step. It is never a move of a replica that reports its progress."""
+        self.stepped_at[replica] = now
+        if may_count_as_move and replica not in self._reporting:
+            self.advance(replica, now)
+
+    def vote_failed(self, replica: int, now: float) -> None:
+        self.voted_at[replica] = now
+
+    def set_waiting_ranks(self, replica: int, node: int, ranks: int) -> None:
+        self.waiting_ranks.setdefault(replica, {})[node] = ranks
+
+    def restore_step_time(self, replica: int, seconds: float) -> None:
+        """Takes `seconds` as the usual time between the replica's reports, unless that has been measured."""
+        if not seconds or replica not in self._reporting:
+            return
+        times = self.step_times[replica]
+        if not times.usual:
+            times.steps.extend([seconds] * 3)  # outweighs the first, partial interval
 
     def advance(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """Records that the replica has moved. Its first move starts its timer."""
@@ -41,6 +78,8 @@ class HangTimers:
             self.step_times[replica].moved(now, steps, step_seconds)
         else:
             self.step_times[replica] = StepTimes(now)
+
+    # Restarting timers. An excuse also records the wait; `restart` and `reset` do not.
 
     def excuse(self, replica: int, now: float) -> None:
         """Restarts the replica's timer, without counting that as a move that would be evidence against its peers."""
@@ -54,10 +93,24 @@ class HangTimers:
         if times and now - times.moved_at > self.hang_after:
             self.excuse(replica, now)
 
+    def excuse_voters(self, now: float) -> None:
+        """Excuses the replicas that have moved before, and whose votes have failed lately."""
+        for replica in self.voted_at.keys() & self.step_times.keys():
+            if self.is_voting(replica, now):
+                self.excuse(replica, now)
+
+    def restart(self, replicas: Iterable[int], now: float) -> None:
+        """Restarts the timers of those of `replicas` that have one."""
+        for replica in replicas:
+            if replica in self.step_times:
+                self.step_times[replica].moved_at = now
+
     def reset(self, now: float) -> None:
         """Restarts the timers of all replicas."""
         for times in self.step_times.values():
             times.moved_at = now
+
+    # Queries
 
     def optimizer_runs(self, replica: int, now: float) -> bool:
         return now - self.stepped_at.get(replica, -math.inf) <= self.hang_after

@@ -25,7 +25,6 @@ from slurm_ft.core.shared_pauses import SharedPauses
 from slurm_ft.core.startup_hangs import StartupHangs
 from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
-from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.stop_hangs import blocking_stop
 from slurm_ft.core.training_watch import TrainingWatch
 
@@ -37,6 +36,13 @@ def is_finishing(replica: Replica, state: RunState) -> bool:
     if replica.state not in RANKS_RUN:
         return False
     return bool(replica.done_ranks) or state.training_is_finished
+
+
+def _with_exited(state: RunState, idle: list[Replica], wall: float) -> RunState:
+    """Returns the state by which the peers of idle replicas are judged: as if those had exited."""
+    for replica in idle:
+        state = state.with_replica(replica.to(State.DONE, wall))
+    return state
 
 
 def _describe_hang(seconds: float, progress: ReplicaProgress) -> str:
@@ -69,57 +75,43 @@ class HangDetector:
         self._training = TrainingWatch(self._timers, self.pauses, min_replicas, outage_timeout)
         self._startup = StartupHangs(self._timers, self.startups, startup_timeout)
         self._exit = ExitHangs(self._timers)
-        self._reporting: set[int] = set()  # the replicas that report training steps or commits
 
     # Signs of life
 
     def started(self, replica: int) -> None:
         """Forgets the replica's previous attempt."""
         self._timers.forget(replica)
-        self._reporting.discard(replica)
         self._exit.forget(replica)
         self.startups.forget(replica)
         self.pauses.forget(replica)
 
     def moved(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """Records that the replica reported a training step or a commit."""
-        if replica not in self._reporting:
-            self._reporting.add(replica)
-            self._timers.step_times.pop(replica, None)  # reports may be much rarer than optimizer steps
-        self._timers.advance(replica, now, steps, step_seconds)
+        self._timers.reported(replica, now, steps, step_seconds)
 
     def vote_failed(self, replica: int, now: float) -> None:
         """Records a failed vote, which shows only that the replica is alive."""
-        self._timers.voted_at[replica] = now
+        self._timers.vote_failed(replica, now)
 
     def held_back(self, now: float) -> None:
         """Restarts the timers of the replicas that vote in vain while a newer state is awaited, which has a timeout."""
-        for replica in self._timers.voted_at.keys() & self._timers.step_times.keys():
-            if self._timers.is_voting(replica, now):
-                self._timers.excuse(replica, now)
+        self._timers.excuse_voters(now)
 
     def optimizer_stepped(self, replica: int, now: float) -> None:
         """Records an optimizer step, which may stand in for the reports of a program that makes none."""
-        self._timers.stepped_at[replica] = now
-        if self._restarts_unreported and replica not in self._reporting:
-            self._timers.advance(replica, now)
+        self._timers.optimizer_stepped(replica, now, may_count_as_move=self._restarts_unreported)
 
     def restore_step_time(self, replica: int, seconds: float) -> None:
         """Uses an agent's median time between progress reports if this controller has not measured any."""
-        if not seconds or replica not in self._reporting:
-            return
-        times = self._timers.step_times[replica]
-        if not times.usual:
-            times.steps.extend([seconds] * 3)  # outweighs the first, partial interval
+        self._timers.restore_step_time(replica, seconds)
 
     def waits(self, replica: int, index: int, ranks: int) -> None:
         """Records how many ranks on one node of the replica are waiting for a quorum."""
-        self._timers.waiting_ranks.setdefault(replica, {})[index] = ranks
+        self._timers.set_waiting_ranks(replica, index, ranks)
 
     def adopted(self, replica: int, now: float) -> None:
         """Starts the timer of a replica that was already training when this controller took over."""
-        self._reporting.add(replica)
-        self._timers.step_times[replica] = StepTimes(now)
+        self._timers.adopt(replica, now)
 
     def excuse(self, replica: int, now: float) -> None:
         """Restarts the timer of a replica that waits as it was told to. That is no evidence against its peers."""
@@ -151,10 +143,11 @@ class HangDetector:
         """
         if self._hang_after <= 0:
             return
-        state = self._excuse_idle(state, progress, now, wall)
+        idle = [replica for replica in state.replicas if progress.is_outside_training(replica)]
+        self._excuse_idle(idle, now, wall)
+        state = _with_exited(state, idle, wall)
         exempt = self._exempt(state)
-        for number in exempt & self._timers.step_times.keys():
-            self._timers.step_times[number].moved_at = now  # the timeout starts when the phase ends
+        self._timers.restart(exempt, now)  # the timeout starts when the phase ends
 
         hung = self._training.check(state, progress, exempt, now)
         if not hung:
@@ -171,16 +164,11 @@ class HangDetector:
             yield number, seconds, message
         yield from self._startup.find(state, progress, now, wall)
 
-    def _excuse_idle(self, state: RunState, progress: RunProgress, now: float, wall: float) -> RunState:
-        """Restarts the timers of the replicas outside of a training. Returns a state in which they have exited.
-
-        Their peers are judged by that state.
-        """
-        for replica in filter(progress.is_outside_training, state.replicas):
+    def _excuse_idle(self, idle: list[Replica], now: float, wall: float) -> None:
+        """Restarts the timers of the replicas that are outside of a training."""
+        for replica in idle:
             self._timers.excuse(replica.id, now)
             self._startup.idled(replica.id, wall)
-            state = state.with_replica(replica.to(State.DONE, wall))
-        return state
 
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""

@@ -134,7 +134,7 @@ class Dispatcher:
                 self.recorder.writer.flush(FLUSH_TIMEOUT)
             self.peers.send(name, {"type": "final_turn", "id": message["id"], "turn": turn})
         elif message["type"] == "sync_failed":
-            self.failures.waits.on_sync_failed(message, now)
+            self.failures.on_sync_failed(message, now)
             self.peers.send(name, self.failures.links.advise(peer.replica, message, now))
         elif message["type"] == "pong":
             if message["told"] <= self.deliveries.last(peer.key):  # otherwise a commit may be missing

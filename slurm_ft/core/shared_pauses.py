@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from slurm_ft.core import vote_errors
 from slurm_ft.core.state import RunState
 
 
@@ -46,6 +47,7 @@ class SharedPauses:
     def __init__(self) -> None:
         self._timelines: dict[int, _Timeline] = {}
         self._collective = Span(-math.inf, -math.inf)
+        self._timed_out_quorum: int | None = None  # the last in which a collective has timed out
 
     def forget(self, replica: int) -> None:
         self._timelines.pop(replica, None)
@@ -61,6 +63,13 @@ class SharedPauses:
             timeline.begin_anew(now)
         else:
             timeline.current = Span(timeline.current.began, now)
+
+    def sync_failed(self, quorum_id: int, error: str, seconds: float, now: float) -> None:
+        """Records the wait in a sync step that has failed after `seconds`, if its collective has timed out."""
+        is_news = quorum_id != self._timed_out_quorum  # the replicas repeat their reports
+        if is_news and vote_errors.TIMEOUT.search(error):
+            self._timed_out_quorum = quorum_id
+            self.collective_timed_out(min(seconds, vote_errors.stalled_seconds(error)), now)
 
     def collective_timed_out(self, seconds: float, now: float) -> None:
         """Records a wait in a collective between replicas, which has looked like a pause until now."""

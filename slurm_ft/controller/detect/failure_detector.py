@@ -7,7 +7,9 @@ from functools import partial
 from typing import Unpack
 
 from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.detect.activity import Activities
 from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.evaluations import Evaluations
 from slurm_ft.controller.detect.hang_reports import HangReports
 from slurm_ft.controller.detect.links import LinkMonitor
 from slurm_ft.controller.detect.missing_ranks import MissingRanks
@@ -60,7 +62,9 @@ class FailureDetector:
         self.hang_reports = HangReports(paths, supervisor, peers)
         self.votes = FailedVotes()
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
-        self.waits = QuorumWaits(spec.policy, supervisor, training, hangs)
+        self._activities = Activities()
+        self.waits = QuorumWaits(spec.policy, supervisor, training, hangs, self._activities)
+        self._evaluations = Evaluations(spec.policy, supervisor, self._activities.by_replica)
         self._stragglers = StragglerDetector(spec.policy.slow_after, get_state, record)
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
 
@@ -68,7 +72,7 @@ class FailureDetector:
 
     def on_ranks_started(self, replica: Replica) -> None:
         self._hangs.started(replica.id)
-        self.waits.activities.pop(replica.id, None)
+        self._activities.forget(replica.id)
         self._stragglers.started(replica)
 
     def on_adopted(self, replica: Replica) -> None:
@@ -124,6 +128,9 @@ class FailureDetector:
             text += f"; the stacks of its ranks are in {logs}"
         self._supervisor.record(Kind.NOTE, replica.id, text=text)
 
+    def on_sync_failed(self, report: protocol.SyncFailed, now: float) -> None:
+        self._hangs.pauses.sync_failed(report["quorum_id"], report["error"], report["seconds"], now)
+
     def on_weights(self, replica: int, report: protocol.Weights, now: float) -> None:
         if report["attempt"] == self._supervisor.state.replicas[replica].attempt:
             self.divergence.add(replica, report, now)
@@ -145,7 +152,7 @@ class FailureDetector:
         self._peers.mark_all_seen(now)
         self._hangs.reset_timers(now)
         self._alerts.reset(now)
-        self.waits.activities.clear()
+        self._activities.reset()
         self.missing_ranks.reset_timers()
 
     # Checks
@@ -155,6 +162,7 @@ class FailureDetector:
         self._check_links(now)
         self._check_hangs(now)
         self._check_own_errors()
+        self._evaluations.check(self._training.progress, now)
         self.waits.check(now)
         self._check_missing_ranks(now)
         self.divergence.check(now)

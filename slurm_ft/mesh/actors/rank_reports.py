@@ -68,6 +68,10 @@ class RankReports:
         """Records that a replica has lost a process, and so is no longer in a training."""
         self._trainings.interrupted(replica)
 
+    def on_stopped(self, replica: int) -> None:
+        """Records that `stop_training` has ended a replica's training, so that its processes fail singly again."""
+        self._state.coupled.discard(replica)
+
     def _answer_confirm(self, process: MeshProcess, replica: int, request: protocol.Confirm) -> None:
         refusal = self._history.why_outdated(replica, self._trainings.peers(replica), request)
         self._state.send([process.index], {"k": "confirmed", "id": request["id"], "refusal": refusal or ""})

@@ -64,7 +64,6 @@ class MeshProcess:
     failure: MeshFailure | None = None
     sent: dict[int, Call] = field(default_factory=dict)
     queue: list[tuple[Call | None, Header, bytes]] = field(default_factory=list)
-    restart_requested: bool = False
     error: LossError = SupervisionError
 
 

@@ -139,10 +139,10 @@ def test_failure_is_updated_before_the_process_state() -> None:
         supervisor = ActorSupervisor(world.mesh_state, world.router, Mock(), "m", launcher, None, lambda failure: None)
         world.up(1)
         world.lose(1)
-        supervisor._give_up(MeshLoss(0, 1), Action.PROPAGATE)
-        supervisor._revive([process])
+        supervisor._giving_up.execute(MeshLoss(0, 1), Action.PROPAGATE)
+        supervisor._transitions.revive(process)
         supervisor.on_up(world.mesh_state.slots[0], {"local": 1, "incarnation": 0, "pid": 7})
-        await asyncio.gather(*supervisor._steps.tasks.running)
+        await asyncio.gather(*supervisor.hosts._steps.tasks.running)
 
     asyncio.run(scenario())
     expected = [ProcessState.UP, ProcessState.RECOVERING, ProcessState.FAILED, ProcessState.RECOVERING, ProcessState.UP]

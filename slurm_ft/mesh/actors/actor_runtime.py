@@ -118,7 +118,8 @@ class ActorRuntime(Runtime):
         may_be_unfinished = self.outcome[0] == EXIT_DONE and not self.supervisor.ranks.finished_replicas
         if may_be_unfinished and self._unhandled_failure():
             await self.supervisor.await_handlers(grace)
-            self._fail_if_cut_short()
+            if why := self._why_cut_short():
+                self._record_cut_short(why)
         self.mesh_state.stopping = True
         await self.supervisor.stop(grace)
         self.router.fail_all()

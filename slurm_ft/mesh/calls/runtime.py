@@ -103,16 +103,19 @@ class Runtime(abc.ABC):
     def _unhandled_failure(self) -> str | None:
         return self.router.interruptions.unhandled(has_handlers=bool(self.handlers))
 
-    def _fail_if_cut_short(self) -> bool:
-        """Sets the outcome of a mesh that its program closes without an exception. Returns whether it has failed."""
+    def _why_cut_short(self) -> str | None:
+        """Returns why a mesh fails if its program now closes it without an exception, or None if it does not."""
         cause = self._unhandled_failure()
         stops_on_purpose = self.router.interruptions.is_training
         if not cause or stops_on_purpose:
-            return False
-        self.outcome = EXIT_FAILED, f"the program has left its training unfinished after a failure: {cause}"
+            return None
+        return f"the program has left its training unfinished after a failure: {cause}"
+
+    def _record_cut_short(self, why: str) -> None:
+        """Makes the result of `_why_cut_short` the mesh's outcome, which the program has yet to be told."""
+        self.outcome = EXIT_FAILED, why
         self._end_hint = UNCHECKED_HINT
         self._has_unreported_end = True
-        return True
 
     @property
     def has_unnoticed_failure(self) -> bool:

@@ -17,45 +17,44 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import signal
-import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import RunState
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.handlers import run_handler
 from slurm_ft.mesh.calls.runtime import Runtime
-from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState, ProcessState
+from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState
 from slurm_ft.mesh.decisions import Action
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
-from slurm_ft.mesh.lifetime.stop_requests import request_stop
 from slurm_ft.mesh.lifetime.tether import Tether
-from slurm_ft.mesh.training.replica_tracker import HAS_WORKERS, ReplicaTracker
+from slurm_ft.mesh.training.outcomes import (
+    Outcome,
+    Work,
+    outcome_of_work,
+    outcome_to_report,
+    outcome_to_request,
+    was_intended,
+)
+from slurm_ft.mesh.training.replica_tracker import ReplicaTracker
+from slurm_ft.mesh.training.run_stopper import RunStopper
+from slurm_ft.mesh.training.run_watcher import RunWatcher
 from slurm_ft.mesh.training.training_run import TrainingRun
 from slurm_ft.mesh.values import log
-from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.submit.job_log import stream_to_job_log
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
-
-MIN_POLL_INTERVAL = 0.02
-MAX_POLL_INTERVAL = 1.0
-"""The run folder is read often after news from a relay, and then less and less."""
-STALE_LEASE = 15.0
-"""Seconds without a renewal after which Slurm is asked about the job, and between two such queries."""
-CLOSED = "the program has closed the mesh"
-CLOSED_EARLY = "the program has closed the mesh before its work was done"
 
 
 class TrainingRuntime(Runtime):
-    """Starts a mesh's run, passes its events to a `ReplicaTracker`, and stops the run with the mesh.
+    """Starts a mesh's run, and ties the ends of the two together.
+
+    Either may end first. `stop` records the program's request, and `_close` passes it to the run. `_follow` waits for
+    the run's end, and tears the mesh down. Both mark the mesh as `stopped`. outcomes.py chooses the exit code.
 
     `why_job_ends` blocks, and returns None unless the mesh's job is ending.
 
@@ -79,7 +78,7 @@ class TrainingRuntime(Runtime):
         self._fault_hook = fault_hook
         self._why_job_ends = why_job_ends
         self._news = asyncio.Event()
-        self._end_reason = ""
+        self._requested: Outcome | None = None  # None until the program closes the mesh
         self.before_stop: Callable[[], None] = lambda: None
         if hook := getattr(owner, "__supervise__", None):
             self.handlers.append(hook)
@@ -107,7 +106,9 @@ class TrainingRuntime(Runtime):
             self._tear_down(getattr(error, "exit_code", EXIT_FAILED))
             raise
         self._files = IOThread("slurm-ft-mesh-files")
-        self.loop.schedule(self._tasks.spawn, self._follow(Follower(self.run.paths.events, offset)))
+        self._stopper = RunStopper(self.mesh_state, self.run, self._tracker, self._files, self._news)
+        watcher = RunWatcher(self.run, self._tracker, self._files, self._news, self._why_job_ends, self._on_update)
+        self.loop.schedule(self._tasks.spawn, self._follow(watcher, Follower(self.run.paths.events, offset)))
         self._stop_at_exit(True)
 
     @property
@@ -137,28 +138,29 @@ class TrainingRuntime(Runtime):
 
     # Following the run.
 
-    async def _follow(self, events: Follower) -> None:
+    async def _follow(self, watcher: RunWatcher, events: Follower) -> None:
         """Follows the run to its end. Then records the outcome, fails the open calls and tears the mesh down."""
-        outcome = EXIT_FAILED, "of an internal slurm-ft error"
+        outcome = Outcome(EXIT_FAILED, "of an internal slurm-ft error")
         try:
-            outcome = await self._await_end(events)
+            end = await watcher.wait(events)
+            outcome = outcome_to_report(end, self._tracker.run, self._requested)
         finally:
-            code, why = outcome
-            if not self._was_intended(code, why):
-                self.outcome = code, why
-                self._has_unreported_end = code != EXIT_DONE
+            if not was_intended(outcome, self._requested):
+                self.outcome = outcome
+                self._has_unreported_end = outcome.code != EXIT_DONE
             self.stopped = True
             self.mesh_state.stopping = True
             self.router.fail_all()
-            await self._files.do(partial(self._tear_down, code))
+            await self._files.do(partial(self._tear_down, outcome.code))
             self._files.close()
 
-    def _was_intended(self, code: int, why: str) -> bool:
-        """Returns whether the run has ended as the program asked for when it closed the mesh."""
-        if not self.stopped:
-            return False
-        _, requested_why = self.outcome
-        return code == EXIT_DONE or why in (CLOSED_EARLY, requested_why)
+    def _on_update(self) -> None:
+        """Closes the workers of a stopping run."""
+        run = self._tracker.run
+        may_need_calls_to_save = self._requested is None and run.save is not None
+        # Not before the stop is recorded: workers that exit earlier count as finished.
+        if run.stop and not may_need_calls_to_save:
+            self._stopper.close_workers()
 
     def _tear_down(self, code: int) -> None:
         """Closes the mesh's connections, deletes its own files in the run folder, and gives back its shared spares."""
@@ -168,85 +170,6 @@ class TrainingRuntime(Runtime):
             self._stop_at_exit(False)
             self.mesh_state.return_spares()
             self.run.end(code)
-
-    async def _await_end(self, events: Follower) -> tuple[int, str]:
-        """Applies the run's events until the head has released the run folder or is gone.
-
-        Returns the exit code and its reason.
-        """
-        watch = lease.LeaseWatch()
-        interval = MIN_POLL_INTERVAL
-        queried_at = 0.0
-        while True:
-            claim = await self._files.do(partial(lease.newest_if_readable, self.run.paths.lease))
-            with contextlib.suppress(OSError):
-                if self._apply_until_takeover(await self._files.do(events.poll)):
-                    return self._result(EXIT_TRY_AGAIN, "another program has taken its run over")
-            released_with = claim.ended if claim is not None else None
-            if released_with is not None and self._tracker.run.ended is not None:
-                return self._result(released_with, "")
-            now = time.monotonic()
-            silence = watch.unchanged(now, claim)
-            is_query_due = min(silence, now - queried_at) > STALE_LEASE
-            if is_query_due:
-                queried_at = now
-                if outcome := await self._check_silent_head(released_with, silence):
-                    return outcome
-            interval = min(1.5 * interval, MAX_POLL_INTERVAL)
-            if await self._wait_for_news(interval):
-                interval = MIN_POLL_INTERVAL
-
-    async def _check_silent_head(self, released_with: int | None, silence: float) -> tuple[int, str] | None:
-        """Returns the outcome of a run whose lease has not changed for `silence` seconds, or None if it may go on.
-
-        `released_with` is the exit code in the lease, if the head has released it.
-        """
-        why = await self._files.do(self._why_job_ends)
-        if released_with is not None:  # a full folder has lost the last events
-            return self._result(released_with, why or "its run has ended")
-        if why is not None:
-            return self._result(EXIT_TRY_AGAIN, why)
-        has_ended = self._tracker.run.ended is not None
-        if has_ended or silence > self.run.spec.policy.orphan_timeout:
-            return self._result(EXIT_TRY_AGAIN, "its run has lost its head")
-        return None
-
-    async def _wait_for_news(self, timeout: float) -> bool:
-        """Waits until there is a reason to read the run folder. Returns False if the timeout expires first."""
-        has_news = False
-        with contextlib.suppress(TimeoutError):
-            await wait_for(self._news.wait(), timeout)
-            has_news = True
-        self._news.clear()
-        return has_news
-
-    def _apply_until_takeover(self, events: list[Event]) -> bool:
-        """Passes events to the tracker, and closes the workers of a stopping run.
-
-        Returns True at the start of a later session, which a client may find after a long pause.
-        """
-        tracker = self._tracker
-        for event in events:
-            if event.kind is Kind.RUN_STARTED and tracker.run.replicas:
-                return True
-            if event.kind is Kind.RUN_ENDED:
-                self._end_reason = str(event.data.get("why", ""))
-            tracker.observe(event)
-        tracker.update()
-        may_need_calls_to_save = not self.stopped and tracker.run.save is not None
-        # Not before the stop is recorded: workers that exit earlier count as finished.
-        if tracker.run.stop and not may_need_calls_to_save:
-            self._close_workers()
-        return False
-
-    def _result(self, code: int, why: str) -> tuple[int, str]:
-        """Returns the run's exit code and its reason, or the arguments if the run has not recorded its end."""
-        run = self._tracker.run
-        if run.ended is None:
-            return code, why
-        if run.ended == EXIT_DONE and run.stop and not self.stopped:  # the training is over, but not the program
-            return run.stop_code, run.stop
-        return run.ended, self._end_reason
 
     # Closing.
 
@@ -260,82 +183,41 @@ class TrainingRuntime(Runtime):
         self._stop_at_exit(False)
         with self._stop_lock:
             if not self.stopped:
-                self.outcome = code, why
+                requested = Outcome(code, why)
+                self.outcome = requested
+                self._requested = requested
                 self.stopped = True
-                self.loop.schedule(self._tasks.spawn, self._close(grace, code, why))
+                self.loop.schedule(self._tasks.spawn, self._close(requested, grace))
         self.run.ended.wait()
-
-    async def _close(self, grace: float, code: int, why: str) -> None:
-        """Asks the run to stop, with an exit code that also reflects unfinished work and missing nodes."""
-        mesh = self.mesh_state
-        tracker = self._tracker
-        if code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
-            await self._wait_until(lambda: not self._has_calls_in_flight(), grace)
-            if outcome := self._outcome_of_unfinished_work():
-                code, why = outcome
-        lacks_nodes = bool(tracker.run.parked) and not tracker.run.training_is_finished
-        if lacks_nodes and (code == EXIT_FAILED or why == CLOSED_EARLY):
-            code = EXIT_TRY_AGAIN
-            why = "a replica has lost a node, and no spare node is left"
-        if code == EXIT_DONE and not mesh.stopping:
-            await self._let_workers_exit(max(grace, mesh.policy.stop_grace))
-        await self._request_stop(code, why or CLOSED)
-
-    def _outcome_of_unfinished_work(self) -> tuple[int, str] | None:
-        """Returns the exit code and its reason for a mesh that is closed before its work is done, or else None."""
-        mesh = self.mesh_state
-        is_finished = self._tracker.run.training_is_finished
-        has_work_left = bool(self._tracker.unfinished) and not is_finished
-        if has_work_left and mesh.failed:
-            first_failure = next(iter(mesh.failed.values()))
-            return EXIT_FAILED, f"a replica was given up: {first_failure.cause}"
-        may_be_cut_short = not is_finished and not mesh.stopping
-        if may_be_cut_short and self._fail_if_cut_short():
-            return self.outcome
-        if has_work_left or self._has_calls_in_flight():
-            return 128 + signal.SIGTERM, CLOSED_EARLY
-        return None
-
-    def _has_calls_in_flight(self) -> bool:
-        return any(process.sent for process in self.mesh_state.processes)
 
     def stop_soon(self, code: int, why: str) -> None:
         """Asks the run to save and stop, and leaves the mesh open until then."""
-        self.loop.schedule(self._tasks.spawn, self._request_stop(code, why))
+        self.loop.schedule(self._tasks.spawn, self._stopper.request_stop(code, why))
 
-    async def _request_stop(self, code: int, why: str) -> None:
-        """Writes a stop request. While that fails, also sends the request through the relays.
-
-        A file needs no running replica, and a message needs no space in the run folder.
-        """
-        write = partial(request_stop, self.run.files, code, why)
-        while not self.run.ended.is_set() and not await self._files.do(write):
-            self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "stop_run", "why": why, "code": code})
-            await asyncio.sleep(MAX_POLL_INTERVAL)
-        self._news.set()
-
-    async def _let_workers_exit(self, timeout: float) -> None:
-        """Closes the workers' connections, and waits up to `timeout` seconds for their exit.
-
-        Idle workers finalize their actors, and exit with code 0.
-        """
+    async def _close(self, outcome: Outcome, grace: float) -> None:
+        """Asks the run to stop, with an exit code that also reflects unfinished work and missing nodes."""
         mesh = self.mesh_state
-        replicas = {mesh.rank_of(process)[0] for process in mesh.processes if process.state is ProcessState.UP}
+        if outcome.code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
+            await self._stopper.wait_for_calls(grace)
+            work = self._work()
+            outcome = outcome_of_work(work, outcome)
+            if outcome == work.cut_short:
+                self._requested = outcome
+                self._record_cut_short(outcome.why)
+        outcome = outcome_to_request(outcome, self._tracker.run)
+        if outcome.code == EXIT_DONE and not mesh.stopping:
+            await self._stopper.let_workers_exit(max(grace, mesh.policy.stop_grace))
+        await self._stopper.request_stop(outcome.code, outcome.why)
 
-        def have_exited() -> bool:
-            return all(self._tracker.run.replicas[number].state not in HAS_WORKERS for number in replicas)
-
-        self._close_workers()
-        mesh.stopping = True
-        await self._wait_until(have_exited, timeout)
-        if not have_exited():
-            log.warning("mesh %s: terminating the processes that have not exited within %g s", mesh.name, timeout)
-
-    def _close_workers(self) -> None:
-        self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "close"})
-
-    async def _wait_until(self, condition: Callable[[], bool], timeout: float) -> None:
-        """Waits until the condition holds, the timeout expires or the run ends."""
-        deadline = time.monotonic() + timeout
-        while not condition() and time.monotonic() < deadline and not self.run.ended.is_set():
-            await asyncio.sleep(MIN_POLL_INTERVAL)
+    def _work(self) -> Work:
+        """Returns the current state of the mesh's work."""
+        mesh = self.mesh_state
+        is_finished = self._tracker.run.training_is_finished
+        may_be_cut_short = not is_finished and not mesh.stopping
+        why_cut_short = self._why_cut_short() if may_be_cut_short else None
+        return Work(
+            is_unfinished=bool(self._tracker.unfinished) and not is_finished,
+            first_given_up=next(iter(mesh.failed.values()), None),
+            cut_short=Outcome(EXIT_FAILED, why_cut_short) if why_cut_short else None,
+            has_calls_in_flight=self._stopper.has_calls_in_flight(),
+        )

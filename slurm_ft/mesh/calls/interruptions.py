@@ -9,61 +9,57 @@ its way to `as_rank` counts too. The unchecked errors of other calls are only lo
 
 It is no error to use `cancel()` or `restart()`, to close a mesh that is still training, or to lose a replica whose
 torchft peers finish.
+
+Each process has at most one open record. These are all the ways in which its calls change that record:
+
+| The process | No record | `_FailedBeforeBlock` | `_InterruptedBlock` |
+| --- | --- | --- | --- |
+| fails inside its block | opens `_InterruptedBlock` | the same | the same |
+| fails in a call that has left its block | stays | stays | stays |
+| fails in another call | opens `_FailedBeforeBlock` if the call may train | the same | `note_failed_call` |
+| succeeds in a call | stays | closed | stays |
+| enters a block | stays | closed | closed if `is_resumed_by`, else `has_trained_since` |
+
+`dismiss` and `clear` close records from outside, and `unhandled` judges those that are left.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
 
+from slurm_ft.mesh.calls.blocks import Block, Blocks
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.state import MeshProcess
 from slurm_ft.mesh.values import Receipt
 
 
-class _Block(NamedTuple):
-    """An `as_rank` block. `function` is None in a broadcast, which the client does not track."""
+@dataclass(frozen=True)
+class _FailedBeforeBlock:
+    """A failed call that may have been about to train. `receipt` shows whether the program has looked at its errors."""
 
-    call: int
-    function: str | None
+    cause: str
+    receipt: Receipt
 
-
-@dataclass
-class _Activity:
-    """Where one process is with respect to `as_rank`.
-
-    Attributes:
-        last_block: The block that it has entered last.
-        is_inside: Whether it is still in that block.
-        cancelled_call: The number of its last cancelled call, whose entry into a block may still be on its way.
-    """
-
-    last_block: _Block | None = None
-    is_inside: bool = False
-    cancelled_call: int | None = None
-
-    def has_entered_in(self, call: Call) -> bool:
-        return self.last_block is not None and self.last_block.call == call.number
+    @property
+    def is_checked(self) -> bool:
+        return self.receipt.is_checked
 
 
 @dataclass
-class _Interruption:
-    """A failure that has ended a process's training, or a call that may have been about to train.
+class _InterruptedBlock:
+    """A failure that has ended a process's training.
 
     Attributes:
         cause: The description of the failure.
         function: The name of the interrupted function, or None for a broadcast.
         receipts: Show whether the program has looked at the errors of the interrupted calls.
-        was_in_block: Whether the process had entered `as_rank`.
-        has_trained_since: Whether it has entered `as_rank` again, in any function.
+        has_trained_since: Whether the process has entered `as_rank` again, in another function.
     """
 
     cause: str
     function: str | None
     receipts: list[Receipt]
-    was_in_block: bool
     has_trained_since: bool = False
 
     @property
@@ -72,8 +68,16 @@ class _Interruption:
 
     def is_resumed_by(self, function: str | None) -> bool:
         """Returns whether the program has handled this failure if it now enters `as_rank` in `function`."""
-        may_be_repeated = function is None or self.function in (function, None)
-        return may_be_repeated or self.is_checked or not self.was_in_block
+        is_unknown = function is None or self.function is None  # a broadcast may be any function
+        return is_unknown or function == self.function or self.is_checked
+
+    def note_failed_call(self, call: Call) -> None:
+        """Records a later call that has failed outside of a block. The last try of the same function decides."""
+        if call.description == self.function:
+            self.receipts = [call.receipt]
+
+
+_Record = _FailedBeforeBlock | _InterruptedBlock
 
 
 class Interruptions:
@@ -85,60 +89,53 @@ class Interruptions:
 
     def __init__(self) -> None:
         self.expects_training = False
-        self._activity: defaultdict[int, _Activity] = defaultdict(_Activity)
-        self._training_functions: set[str | None] = set()  # those that have entered `as_rank` in any process
-        self._open: dict[int, _Interruption] = {}  # oldest first; the only field that other threads use
+        self._blocks = Blocks()
+        self._open: dict[int, _Record] = {}  # oldest first; the only field that other threads use
 
     @property
     def is_training(self) -> bool:
-        return any(activity.is_inside for activity in self._activity.values())
+        return self._blocks.is_any_inside
 
     def on_entered(self, process: MeshProcess, number: int) -> None:
         """Records that a process has entered `as_rank` in the call `number`, which may resume an interruption."""
         index = process.index
-        activity = self._activity[index]
-        if activity.cancelled_call == number:
+        if self._blocks.is_cancelled(index, number):
             return
         function = process.sent[number].description if number in process.sent else None
-        activity.last_block = _Block(number, function)
-        activity.is_inside = True
-        self._training_functions.add(function)
-        if earlier := self._open.get(index):
-            earlier.has_trained_since = True
-            if earlier.is_resumed_by(function):
-                self._open.pop(index, None)
+        self._blocks.enter(index, Block(number, function))
+        record = self._open.get(index)
+        if isinstance(record, _InterruptedBlock) and not record.is_resumed_by(function):
+            record.has_trained_since = True
+        else:
+            self._open.pop(index, None)
 
     def on_left(self, index: int) -> None:
-        self._activity[index].is_inside = False
+        self._blocks.leave(index)
 
     def on_cancelled(self, index: int, call: Call) -> None:
         """Records a cancellation. If it ends a block, the failure that follows is no news to the program."""
-        activity = self._activity[index]
-        activity.cancelled_call = call.number
-        if activity.has_entered_in(call):
-            activity.is_inside = False
+        self._blocks.cancel(index, call.number)
 
     def on_success(self, index: int) -> None:
         """Forgets a call that has failed outside of a block. It may have been no training, and the program went on."""
-        earlier = self._open.get(index)
-        if earlier and not earlier.was_in_block:
+        if isinstance(self._open.get(index), _FailedBeforeBlock):
             self._open.pop(index, None)
 
     def on_error(self, index: int, call: Call, cause: str) -> None:
         """Records a call that has failed in a process, if it has trained or may have been about to."""
-        earlier = self._open.get(index)
-        if self._activity[index].has_entered_in(call):
-            self._interrupt_block(index, [call], cause)
-        elif earlier and earlier.was_in_block:
-            if earlier.function == call.description:  # the last try decides
-                earlier.receipts = [call.receipt]
+        record = self._open.get(index)
+        if self._blocks.has_entered_in(index, call.number):
+            if block := self._blocks.current(index):
+                self._interrupt(index, block, [call], cause)
+        elif isinstance(record, _InterruptedBlock):
+            record.note_failed_call(call)
         elif self._may_train(call):
-            self._open[index] = _Interruption(cause, call.description, [call.receipt], was_in_block=False)
+            self._open[index] = _FailedBeforeBlock(cause, call.receipt)
 
     def on_lost(self, process: MeshProcess, cause: str) -> None:
         """Records the loss of a process, which interrupts its block, or else its oldest call."""
-        if self._activity[process.index].is_inside:
-            self._interrupt_block(process.index, process.sent.values(), cause)
+        if block := self._blocks.current(process.index):
+            self._interrupt(process.index, block, process.sent.values(), cause)
         elif process.sent:
             oldest = next(iter(process.sent.values()))
             self.on_error(process.index, oldest, cause)
@@ -160,7 +157,7 @@ class Interruptions:
         """
         found = list(self._open.copy().values())
         if has_handlers:
-            found = [each for each in found if not each.has_trained_since]
+            found = [each for each in found if not _has_trained_since(each)]
         # A program that gives up at the first error need not look at those of the other replicas.
         if not found or any(each.is_checked for each in found):
             return None
@@ -170,14 +167,12 @@ class Interruptions:
         """Returns whether a call may be on its way to `as_rank`. Until some function has trained, any may be."""
         if not self.expects_training:
             return False
-        return not self._training_functions or call.description in self._training_functions
+        return not self._blocks.functions or call.description in self._blocks.functions
 
-    def _interrupt_block(self, index: int, calls: Iterable[Call], cause: str) -> None:
-        """Records the interruption of a process's block, unless the process has left it."""
-        activity = self._activity[index]
-        if not activity.is_inside:
-            return
-        assert activity.last_block is not None
-        activity.is_inside = False
-        receipts = [call.receipt for call in calls]
-        self._open[index] = _Interruption(cause, activity.last_block.function, receipts, was_in_block=True)
+    def _interrupt(self, index: int, block: Block, calls: Iterable[Call], cause: str) -> None:
+        self._blocks.leave(index)
+        self._open[index] = _InterruptedBlock(cause, block.function, [call.receipt for call in calls])
+
+
+def _has_trained_since(record: _Record) -> bool:
+    return isinstance(record, _InterruptedBlock) and record.has_trained_since

@@ -57,7 +57,7 @@ def repeating(allocation: Allocation) -> Iterator[None]:
     _start_successors(allocation, tether.client, succession)
     if env.LOST_NODES in os.environ:
         await_ends(stop_meshes_of_job(EXIT_TRY_AGAIN, CLIENT_IS_GONE))
-    runs = allocation._training_runs  # the list grows as the program starts its meshes
+    runs = allocation._holdings.training_runs  # the list grows as the program starts its meshes
     stopper = _ProgramStopper(runs)
     try:
         yield

@@ -86,7 +86,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         count = len(self._roles)
         if allocation is None:
             allocation = _default_allocation(cluster, count + spares)
-        if len(allocation.hosts) + allocation._shared_spares(spares) < count + spares:
+        if len(allocation.hosts) + allocation._holdings.pool.share_of(spares) < count + spares:
             raise UsageError(
                 f"the job needs {count} nodes and {spares} spares, but the allocation has {len(allocation.hosts)}",
                 "request more nodes from Slurm, or use smaller meshes",

@@ -65,10 +65,12 @@ def start_ranks(
     """Starts a run with one rank for each entry of `roles`. Returns its mesh once the controller is up."""
     # The failures of different actors look alike to the controller, so only the budgets end a crash loop.
     policy = replace(policy, requeue=policy.requeue and allocation.is_repeatable, same_failures=0)
-    shared = allocation._shared_spares(spares)
+    shared = allocation._holdings.pool.share_of(spares)
     layout = assign(allocation.hosts[: len(roles) + spares - shared], len(roles), 1)
     mesh_state = MeshState(NAME, paths, layout, Extent(("replica",), (len(roles),)), policy)
     # These ranks train nothing themselves. Without a zygote, their parent is the agent (rank.py).
     replica = ReplicaSpec((sys.executable, *MESH_WORKER), zygote=False, hooks=False, compile_cache=False)
     spec = replace(mesh_state.run_spec(replica, allocation.kind), roles=roles)
-    return allocation._start_run(mesh_state, spec, owner=None, fault_hook=lambda failure: None, shared_spares=shared)
+    return allocation._starter.start_training_mesh(
+        mesh_state, spec, owner=None, fault_hook=lambda failure: None, shared_spares=shared
+    )

@@ -42,7 +42,7 @@ def test_training_mesh_stays_on_its_part_and_keeps_its_spare_until_it_ends(tmp_p
         actors = parts["actors"].processes()
         training = parts["training"].processes(restart="replica", spares=1, folder=tmp_path)
         assert host_of(training) == second
-        assert [run.hosts for run in allocation._training_runs] == [[second, spare]]
+        assert [run.hosts for run in allocation._holdings.training_runs] == [[second, spare]]
         assert ask_for_spares(actors) == [first]
         parts["training"].release()
         assert ask_for_spares(actors) == [spare]

@@ -97,8 +97,8 @@ def no_slurm(tmp_path, monkeypatch):
     stop_at("slurm_ft.cli.run.supervise_run", head)
     stop_at("slurm_ft.submit.local_run.start", lambda spec, run: Started(spec, folder=str(run.paths.root)))
     stop_at("slurm_ft.launch.kubernetes.job.prepare", lambda spec, pod, runs, *_: Started(spec, folder=runs, pod=pod))
-    stop_at("slurm_ft.mesh.allocation.TrainingRuntime", lambda mesh, run, *_: Started(run.spec, environ=run._environ))
-    stop_at("slurm_ft.mesh.allocation.RunFiles", actors)
+    stop_at("slurm_ft.mesh.starter.TrainingRuntime", lambda mesh, run, *_: Started(run.spec, environ=run._environ))
+    stop_at("slurm_ft.mesh.starter.RunFiles", actors)
     monkeypatch.setattr("slurm_ft.cli.run.stream_to_job_log", lambda *_: contextlib.nullcontext())
     with mock.patch.dict(os.environ, home, clear=True):
         yield
@@ -298,8 +298,8 @@ def test_script_is_warned_in_time_for_the_sites_timeouts():
 
 
 def test_actor_mesh_names_only_the_timeouts_that_it_ignores(monkeypatch, caplog):
-    monkeypatch.setattr("slurm_ft.mesh.allocation.RunFiles", lambda *_: None)
-    monkeypatch.setattr("slurm_ft.mesh.allocation.ActorRuntime", lambda *_: mock.Mock(**{"start.side_effect": Started}))
+    monkeypatch.setattr("slurm_ft.mesh.starter.RunFiles", lambda *_: None)
+    monkeypatch.setattr("slurm_ft.mesh.starter.ActorRuntime", lambda *_: mock.Mock(**{"start.side_effect": Started}))
     start(actor_mesh)
     assert "`timeouts.hang`" in caplog.text
     assert "`timeouts.agent`" not in caplog.text

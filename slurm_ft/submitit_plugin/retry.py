@@ -3,12 +3,6 @@
 submitit calls that method only on its signal, and only in task 0. Here one task also calls it when its replica is about
 to be stopped, as the last part of a just-in-time checkpoint. So the agents wait for it, and enforce the deadline.
 A task that has raised does not call it, because its state may be the cause, unless it has only lost a peer.
-
-The files are in `submitit_files.retry_folder`:
-
-    <requeues>-<attempt>.started    the attempt has run the function
-    <attempt>.claimed               no further task may call the method: one does, or one has finished
-    <attempt>.pkl                   what the method has returned
 """
 
 from __future__ import annotations
@@ -19,7 +13,6 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -30,14 +23,14 @@ from submitit.core.utils import DelayedSubmission
 from submitit.helpers import Checkpointable
 
 from slurm_ft import env
-from slurm_ft.core import known_errors
 from slurm_ft.submitit_plugin import replaced_files
+from slurm_ft.submitit_plugin.function_watch import FunctionWatch
+from slurm_ft.submitit_plugin.retry_files import RetryFiles
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import trigger
 from slurm_ft.train.runtime import progress, restoring
 from slurm_ft.train.runtime.guards import checkpoint_guard
 from slurm_ft.train.runtime.stopping import nccl_errors
-from slurm_ft.util import private
 
 INTERRUPT = signal.SIGRTMIN + 7
 """Makes the main thread call the method, so that the function does not change its state meanwhile."""
@@ -57,27 +50,59 @@ def needs_checkpoint(function: Any) -> bool:
     return has_method and not getattr(function, "checkpoint_repeats_call", False)
 
 
+class _CallOnce:
+    """Runs an action at most once, in whichever thread comes first.
+
+    Attributes:
+        lock: Held during the action. It is reentrant, because signal handlers take it.
+    """
+
+    def __init__(self, action: Callable[[], None]) -> None:
+        self.lock = threading.RLock()
+        self._action = action
+        self._done = threading.Event()
+
+    def run(self) -> None:
+        """Returns when the action has run, in this thread or another."""
+        with self.lock:
+            if self._done.is_set():
+                return
+            try:
+                self._action()
+            finally:
+                self._done.set()
+
+    def offer_to_main_thread(self) -> None:
+        """Sends INTERRUPT, whose handler must call `run`, and waits briefly for that."""
+        signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+        self._done.wait(INTERRUPT_TIMEOUT)
+
+
+def _claim_turn(files: RetryFiles, function: FunctionWatch, delay: float) -> bool:
+    """Waits, and tries to become the one task that calls the method. Two might write the same checkpoint."""
+    deadline = time.monotonic() + delay
+    while time.monotonic() < deadline and function.may_checkpoint and not files.is_claimed():
+        time.sleep(POLL_INTERVAL)
+    return function.may_checkpoint and files.try_claim()
+
+
 class Retry:
     """Prepares the next attempt in one task. Create it in the main thread, before the function runs."""
 
     def __init__(self, submission: DelayedSubmission, folder: Path) -> None:
         self._submission = submission
-        self._folder = folder
-        self._attempt = int(os.environ[env.ATTEMPT])
-        self._claim_file = folder / f"{self._attempt}.claimed"
+        self._files = RetryFiles(folder, attempt=int(os.environ[env.ATTEMPT]))
         self._run = os.environ[env.RUN]
         self._replica = os.environ.get(env.REPLICA, "0")
         self._rank = int(os.environ["RANK"])
         self._is_alone = os.environ["WORLD_SIZE"] == "1"
-        self._has_ended = False  # the function has returned, or raised an error of its own
-        self._has_lost_peer = False
-        self._call_lock = threading.RLock()
-        self._called = threading.Event()
+        self._function = FunctionWatch()
+        self._call = _CallOnce(self._store_or_warn)
 
     def install(self) -> None:
         try:
             replaced_files.refresh(self._run, self._replica)
-            is_outdated = self._record_start()
+            is_outdated = self._files.record_start()
         except OSError as error:
             _warn(str(error))
             return
@@ -85,58 +110,40 @@ class Retry:
         signal.signal(INTERRUPT, self._on_interrupt)
         self._watch_function()
         trigger.call_before_stop(self._before_stop)
-        nccl_errors.failed.subscribe(self._on_lost_peer)
-
-    def _record_start(self) -> bool:
-        """Records this attempt. Returns whether the job's previous one has ended without a result of the method."""
-        requeues = os.environ.get("SLURM_RESTART_COUNT", "0")
-        private.make_folder(self._folder)
-        started = [int(file.stem.partition("-")[2]) for file in self._folder.glob(f"{requeues}-*.started")]
-        (self._folder / f"{requeues}-{self._attempt}.started").touch()
-        earlier = [attempt for attempt in started if attempt < self._attempt]
-        return bool(earlier) and not (self._folder / f"{max(earlier)}.pkl").exists()
+        nccl_errors.failed.subscribe(self._function.on_lost_peer)
 
     def yielding_to(self, handler: Callable[..., None]) -> Callable[..., None]:
         """Wraps submitit's signal handler in task 0, after whose call of the method no other is needed."""
 
         def handle(*arguments: Any) -> None:
-            with self._call_lock:
-                self._claim()
+            with self._call.lock:
+                self._files.try_claim()
                 handler(*arguments)
 
         return handle
 
     def _watch_function(self) -> None:
-        """Wraps the submitted function, to learn whether it has returned, failed or lost a peer."""
-        run_function = self._submission.result
-
-        def run() -> Any:
-            try:
-                result = run_function()
-            except BaseException as error:
-                if _follows_lost_peer(error):
-                    self._on_lost_peer()
-                else:
-                    self._has_ended = True
-                raise
-            self._has_ended = True
-            self._claim()  # the retry would run this task again, from the state of one that is unfinished
-            return result
-
-        self._submission.result = run
-
-    def _on_lost_peer(self) -> None:
-        self._has_lost_peer = True
-        trigger.prepare_for_stop()
+        # A task that has finished takes the claim: the retry would run it again, from the state of an unfinished one.
+        self._function.wrap(self._submission, on_return=self._files.try_claim)
 
     def _before_stop(self) -> None:
-        """Returns when this task has called the method, or need not."""
-        if restoring.restores_state() or self._has_private_state() or not self._wait_for_turn():
+        """Returns when this task has called the method, or need not. It runs in the thread that prepares the stop."""
+        if restoring.restores_state() or self._has_private_state():
             return
-        if not self._has_lost_peer:
-            signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
-            self._called.wait(INTERRUPT_TIMEOUT)
-        self._call()
+        if not _claim_turn(self._files, self._function, self._delay()):
+            return
+        if not self._function.has_lost_peer:
+            self._call.offer_to_main_thread()
+        self._call.run()
+
+    def _on_interrupt(self, *_: object) -> None:
+        """Calls the method in the main thread, and exits.
+
+        As in submitit, the function does not continue: the method may have taken its state apart.
+        """
+        self._call.run()
+        if self._function.is_working:
+            sys.exit(-1)
 
     def _has_private_state(self) -> bool:
         """Returns whether the method would give this task's object to tasks that may be doing other work."""
@@ -145,17 +152,10 @@ class Retry:
 
     def _may_be_independent(self) -> bool:
         """Returns whether there are several tasks, and nothing shows that they work together."""
-        if self._is_alone or self._has_lost_peer:  # the function may have destroyed its group on its way out
+        if self._is_alone or self._function.has_lost_peer:  # the function may have destroyed its group on its way out
             return False
         is_initialized = getattr(sys.modules.get("torch.distributed"), "is_initialized", None)
         return is_initialized is None or not is_initialized()
-
-    def _wait_for_turn(self) -> bool:
-        """Returns whether this task is the one to call the method. Two might write the same checkpoint."""
-        deadline = time.monotonic() + self._delay()
-        while time.monotonic() < deadline and not self._has_ended and not self._claim_file.exists():
-            time.sleep(POLL_INTERVAL)
-        return not self._has_ended and self._claim()
 
     def _delay(self) -> float:
         """Returns how long this task waits for its turn. Task 0 goes first, because the method is written for it."""
@@ -163,44 +163,21 @@ class Retry:
             return 0.0
         return TURN if self._rank == 0 else 2 * TURN
 
-    def _claim(self) -> bool:
-        """Takes the right to call the method. Returns False if another task has it."""
+    def _store_or_warn(self) -> None:
+        """Stores the method's result, unless the function has ended meanwhile. A failure only causes a warning."""
         try:
-            self._claim_file.touch(exist_ok=False)
-        except OSError:
-            return False
-        return True
-
-    def _on_interrupt(self, *_: object) -> None:
-        """Calls the method in the main thread, and exits.
-
-        As in submitit, the function does not continue: the method may have taken its state apart.
-        """
-        self._call()
-        if not self._has_ended and not self._has_lost_peer:
-            sys.exit(-1)
-
-    def _call(self) -> None:
-        """Stores the method's result, at most once. A failure only causes a warning."""
-        with self._call_lock:
-            if self._called.is_set():
-                return
-            try:
-                if not self._has_ended:
-                    self._store()
-            except Exception as error:
-                get_logger().exception("The checkpoint method has failed")
-                _warn(progress.describe_error(error))
-            finally:
-                self._called.set()
+            if self._function.may_checkpoint:
+                self._store()
+        except Exception as error:
+            get_logger().exception("The checkpoint method has failed")
+            _warn(progress.describe_error(error))
 
     def _store(self) -> None:
         """Calls the method, and pickles its result for the next attempt in place of the earlier ones."""
-        earlier = list(self._folder.glob("*.pkl"))
-        file = self._folder / f"{self._attempt}.pkl"
+        earlier = self._files.stored_results()
         may_be_independent = self._may_be_independent()  # the method may destroy the process group
         with replaced_files.keep(self._run, self._replica):
-            problem = _checkpoint(self._submission, file, self._submission._timeout_countdown)
+            problem = _checkpoint(self._submission, self._files.result_file, self._submission._timeout_countdown)
         if problem:
             _warn(problem)
             return
@@ -213,16 +190,6 @@ class Retry:
         for outdated in earlier:
             with contextlib.suppress(OSError):
                 outdated.unlink()
-
-
-def _follows_lost_peer(error: BaseException) -> bool:
-    """Returns whether an exception was caused by a lost peer.
-
-    The first error of its chain decides: the function may wrap it, or run into a collective while it cleans up.
-    """
-    while error.__context__ is not None:
-        error = error.__context__
-    return known_errors.LOST_CONTACT.search("".join(traceback.format_exception_only(error))) is not None
 
 
 def _warn(problem: str) -> None:

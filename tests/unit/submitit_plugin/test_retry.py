@@ -50,7 +50,7 @@ class Job:
         submission = DelayedSubmission(function)
         submission.set_timeout(60, 2)
         task = retry.Retry(submission, retry_folder(self.folder / "run", 0, self.submitted))
-        task.is_outdated = task._record_start()
+        task.is_outdated = task._files.record_start()
         task._watch_function()
         return task
 
@@ -97,7 +97,7 @@ def test_a_task_that_raises_does_not_call_the_method(job, monkeypatch, moment):
         signal.signal(retry.INTERRUPT, fail)
     task._before_stop()
     assert not function.threads
-    assert task._claim_file.exists() == (moment == "after its claim")
+    assert task._files.is_claimed() == (moment == "after its claim")
 
 
 LOST_PEER = "[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:4711"

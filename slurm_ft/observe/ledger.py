@@ -215,7 +215,7 @@ class Ledger:
             session.exact_data = data.get("exact") is True
             session.retries_data = session.exact_data or data.get("retries") is True
             if (step := get_int(data, "skipped_step")) is not None:
-                self.counter.rejected[step] = session.replicas
+                self.counter.reject(step, session.replicas)
         elif attempt is not None:
             self._record_in_attempt(session, attempt, event)
         session.end_stopped_attempt(before, event, self.state)

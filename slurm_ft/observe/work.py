@@ -11,6 +11,7 @@ by one sync interval of a replica at each start or failure.
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,7 +21,8 @@ from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, get_int
 from slurm_ft.observe.incidents import Vote
 from slurm_ft.observe.sessions import Attempt, SessionLedger
-from slurm_ft.observe.work_tally import CountedSteps, Tally, steps_after, training_steps
+from slurm_ft.observe.work_tally import BatchCount
+from slurm_ft.observe.work_tokens import ProgramTokens
 
 
 @dataclass
@@ -104,172 +106,142 @@ class TitanCount(NamedTuple):
         )
 
 
-class ProgramTokens:
-    """The replicas' own token counters, and the size of a batch that follows from them.
+class _Report(enum.Enum):
+    """How a successful vote relates to the sync steps that have been counted."""
 
-    Attributes:
-        latest: Each replica's counter.
-        highest: Its highest value in a progress sample.
-    """
+    NEW = enum.auto()
+    """It follows them."""
+    DUPLICATE = enum.auto()
+    """It is another replica's report of the same commits."""
+    STEP_COUNTER_RESET = enum.auto()
+    """A checkpoint has restored the training, but not torchft's step. The numbers repeat, and the work does not."""
+    PROVISIONAL_STEP_ZERO = enum.auto()
+    """A replica that finds no donor commits step 0, and may then load a checkpoint or exit."""
+    ROLLBACK = enum.auto()
+    """The training repeats them."""
 
-    def __init__(self) -> None:
-        self.latest: dict[int, int] = {}
-        self.highest = Counter[int]()
-        self._sampled_tokens = 0.0
-        self._sampled_batches = 0
 
-    @property
-    def batch_size(self) -> float | None:
-        """The mean tokens of a batch, or None if nothing was measured."""
-        return self._sampled_tokens / self._sampled_batches if self._sampled_batches else None
-
-    def record_progress(self, replica: int, tokens: int) -> None:
-        self.latest[replica] = tokens
-        self.highest[replica] = max(tokens, self.highest[replica])
-
-    def record_vote(self, vote: Vote) -> None:
-        if vote.commits.tokens:
-            self.latest |= dict.fromkeys(vote.replicas, vote.commits.tokens)
-
-    def measure_between(self, before: Vote, vote: Vote) -> None:
-        """Measures the size of a batch if two votes are consecutive. Each has the mean of its replicas' counters."""
-        old = before.commits
-        new = vote.commits
-        is_next = before.replicas == vote.replicas and old.committed and old.last + 1 == new.first
-        if not is_next:
-            return
-        if old.tokens and new.tokens and new.tokens >= old.tokens:
-            self._sampled_tokens += (new.tokens - old.tokens) * len(vote.replicas)
-            self._sampled_batches += training_steps(new, new.first) * len(vote.replicas)
-
-    def replace_measurements(self, tokens: int, batches: int) -> None:
-        self._sampled_tokens = tokens
-        self._sampled_batches = batches
+def _classify(new: Commits, newest: Commits | None, started: float) -> _Report:
+    """Compares commits with the `newest` in the model. `started` is when the last of their replicas has started."""
+    if newest is None or new.first > newest.last:
+        return _Report.NEW
+    if started <= newest.ended and (new.quorum_id or 0) <= (newest.quorum_id or 0):
+        return _Report.DUPLICATE
+    if new.train and newest.train and new.train[0] - max(1, new.lost) >= newest.train[1]:
+        return _Report.STEP_COUNTER_RESET
+    if new.last == 0:
+        return _Report.PROVISIONAL_STEP_ZERO
+    return _Report.ROLLBACK
 
 
 class WorkCounter:
-    """Follows the successful votes of a run.
+    """Interprets the successful votes of a run and `titan`'s reports, and combines batches and tokens into a total.
 
     Attributes:
         tokens: What the program says about its tokens.
         titan_count: `titan`'s latest count, if any.
-        undone: For each vote, how many of its last sync steps a rollback has taken back.
-        rejected: The batches of each step that was committed without an update, by training step.
     """
 
     def __init__(self) -> None:
         self.tokens = ProgramTokens()
         self.titan_count: TitanCount | None = None
-        self.undone = Counter[Vote]()
-        self.rejected: dict[int, int] = {}
-        self._trained = Tally()
-        self._planned = Tally()
-        self._steps = CountedSteps()
+        self._batches = BatchCount()
 
     @property
     def newest(self) -> Commits | None:
         """The last commits that are in the model."""
-        return self._steps.newest
+        return self._batches.newest
+
+    @property
+    def undone(self) -> Counter[Vote]:
+        """For each vote, how many of its last sync steps a rollback has taken back."""
+        return self._batches.undone
+
+    @property
+    def rejected(self) -> dict[int, int]:
+        """The batches of each step that was committed without an update, by training step."""
+        return self._batches.rejected
 
     @property
     def batch_tokens(self) -> float:
         """The mean size of a batch, or 0 if it is unknown."""
-        measured = self.tokens.batch_size
-        if measured is not None:
-            return measured
-        newest = self.newest
-        if newest is None or not newest.train:
-            return 0.0
-        return (newest.tokens or 0) / max(1, newest.train[1])
+        return self.tokens.batch_size(self.newest)
 
     def total(self, is_undisturbed: bool = False) -> Work:
-        """Returns the count. The program's counters are more precise than a mean size, unless they are wrong."""
-        batches = max(0.0, self._trained.batches - sum(self.rejected.values()))
-        planned = max(batches, self._planned.batches)
+        """Returns the count. `is_undisturbed` says that nothing can have falsified the program's counters."""
+        batches = self._batches.trained
+        planned = max(batches, self._batches.planned)
         batch_tokens = self.batch_tokens
         tokens = round(batches * batch_tokens)
-        reported = sum(self.tokens.latest.values())
-        lacks_last_step = 0 <= tokens - reported <= batch_tokens * len(self.tokens.latest)
-        are_counters_right = self.titan_count is None and (is_undisturbed or lacks_last_step)
-        if not tokens or are_counters_right:
-            tokens = reported
-        return Work(tokens, tokens + round((planned - batches) * batch_tokens), round(batches), round(planned))
+        if not tokens:
+            tokens = self.tokens.reported
+        elif self.titan_count is None:
+            tokens = self.tokens.refine(tokens, batch_tokens, is_undisturbed)
+        missing_tokens = round((planned - batches) * batch_tokens)
+        return Work(tokens, tokens + missing_tokens, round(batches), round(planned))
 
     def count_commit(self, vote: Vote, attempts: Sequence[Attempt], session: SessionLedger, takes_over: bool) -> None:
         """Counts a successful vote, which its `attempts` have recorded already.
 
         With `takes_over`, they also train the batches of absent replicas, so their counters overstate a batch.
         """
-        self._take_back_repeated(vote, started=max(attempt.started for attempt in attempts))
-        self._add(vote, attempts, session)
+        started = max(attempt.started for attempt in attempts)
+        match _classify(vote.commits, self.newest, started):
+            case _Report.NEW | _Report.DUPLICATE:  # each sync step is counted only once
+                self._add(vote, attempts, session)
+            case _Report.STEP_COUNTER_RESET:
+                self._batches.renumber_from(vote.commits.first)
+                self._add(vote, attempts, session)
+            case _Report.ROLLBACK:
+                self._batches.roll_back(vote.commits.first)
+                self._add(vote, attempts, session)
+            case _Report.PROVISIONAL_STEP_ZERO:
+                self._batches.ignore(vote)
 
-        attempt = attempts[0]
-        last_two = attempt.votes[-2:]
-        if len(attempt.votes) == 2 and not attempt.left_out:  # the first votes are logged for each replica
-            self._complete_first_vote(last_two[0], interval=vote.commits.lost)
-        is_size_known = self.titan_count is not None and self.titan_count.has_tokens
-        if attempt.left_out.isdisjoint(last_two) and not takes_over and not is_size_known:
-            self.tokens.measure_between(last_two[0], vote)
+        self._complete_first_vote(attempts[0], interval=vote.commits.lost)
+        if not takes_over:
+            self._measure_batch(attempts[0], vote)
+
+    def reject(self, training_step: int, batches: int) -> None:
+        """Records that a training step was committed without an update."""
+        self._batches.reject(training_step, batches)
 
     def adopt(self, count: TitanCount, sync_step: int, replicas: int) -> None:
         """Adopts `titan`'s count up to `sync_step` from the first replica that reports it."""
-        if sync_step <= self._steps.final_through:
+        if self._batches.is_final(sync_step):
             return
-        self._steps.final_through = sync_step
         self.titan_count = count
-        self._trained.batches = count.trained
         if count.step_tokens:
             self.tokens.replace_measurements(count.step_tokens, batches=replicas)
-            self._trained.batches = count.tokens / self.batch_tokens
-            self._planned.batches = count.planned_tokens / self.batch_tokens
-
-    def _take_back_repeated(self, vote: Vote, started: float) -> None:
-        """Takes back what a vote repeats. `started` is when the last of its replicas has started."""
-        new = vote.commits
-        old = self.newest
-        if old is None or new.first > old.last:
-            return
-        if started <= old.ended and (new.quorum_id or 0) <= (old.quorum_id or 0):
-            return  # another replica's report of the same commit
-        if new.train and old.train and new.train[0] - max(1, new.lost) >= old.train[1]:
-            # The checkpoint has restored the training, but not torchft's step.
-            self._planned.settle()
-            self._trained.settle()
-        elif new.last == 0:  # a replica that finds no donor commits this step, and may then load a checkpoint or exit
-            self.undone[vote] = 1
-            return
-        self._roll_back(new.first)
-
-    def _roll_back(self, first: int) -> None:
-        """Takes back the work of the sync steps from `first` on."""
-        for tally in (self._planned, self._trained):
-            for vote in tally.roll_back(first):
-                self.undone[vote] = min(len(vote.commits), vote.commits.last + 1 - first)
-        self._steps.roll_back(first)
+            size = self.batch_tokens
+            self._batches.rebase(sync_step, trained=count.tokens / size, planned=count.planned_tokens / size)
+        else:
+            self._batches.rebase(sync_step, trained=count.trained, planned=self._batches.planned)
 
     def _add(self, vote: Vote, attempts: Sequence[Attempt], session: SessionLedger) -> None:
-        if vote in self.undone:
-            return
-        commits = vote.commits
-        if session.exact_data:  # the members of a quorum train the batches of all the job's replicas
-            for steps in self._steps.take(commits):
-                self._planned.add(vote, steps, session.replicas)
-                self._trained.add(vote, steps, session.replicas)
-            return
+        if session.exact_data:
+            self._batches.add_whole_steps(vote, session.replicas)
+        else:
+            healed = sum(vote in attempt.left_out for attempt in attempts)
+            self._batches.add_shares(vote, session.replicas, healed)
 
-        healed = sum(vote in attempt.left_out for attempt in attempts)  # these add nothing to the first sync step
-        if healed == len(vote.replicas) * len(commits):  # the donor's report of this step will count
-            return
-        for steps in self._steps.take(commits):
-            self._planned.add(vote, steps, session.replicas)
-        final_through = self._steps.final_through
-        self._trained.add(vote, steps_after(commits, final_through), len(vote.replicas) - healed)
-        self._trained.add(vote, steps_after(commits, max(final_through, commits.first)), healed)
+    def _complete_first_vote(self, attempt: Attempt, interval: int) -> None:
+        """Adds the step that an attempt's first vote lacks if the program reports each step after its commit.
 
-    def _complete_first_vote(self, first: Vote, interval: int) -> None:
-        """Adds the step that an attempt's `first` vote lacks if the program reports each step after its commit."""
+        The second vote shows that, by its longer `interval`. The first votes are logged for each replica.
+        """
+        is_second_vote = len(attempt.votes) == 2
+        if not is_second_vote or attempt.left_out or self.titan_count is not None:
+            return
+        first = attempt.votes[0]
         counted = first.commits.lost
-        lacks_one_step = counted > 1 and counted == interval - 1
-        if lacks_one_step and self.titan_count is None:
-            self._planned.add_missing_step(first)
-            self._trained.add_missing_step(first)
+        if counted > 1 and counted == interval - 1:
+            self._batches.add_missing_step(first)
+
+    def _measure_batch(self, attempt: Attempt, vote: Vote) -> None:
+        """Measures the size of a batch between an attempt's last two votes, unless it was healed in one of them."""
+        if self.titan_count is not None and self.titan_count.has_tokens:
+            return  # the size is known
+        last_two = attempt.votes[-2:]
+        if attempt.left_out.isdisjoint(last_two):
+            self.tokens.measure_between(last_two[0], vote)

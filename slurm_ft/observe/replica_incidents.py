@@ -1,0 +1,181 @@
+"""Opens and closes the incidents of single replicas: failures, aborted communication and being left out."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from slurm_ft.core import notes, root_cause
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.state import FINAL, Failure, Replica, RunState, State
+from slurm_ft.observe.incident_book import IncidentBook
+from slurm_ft.observe.incident_causes import set_cause
+from slurm_ft.observe.incidents import (
+    COMM_ABORT,
+    LEFT_OUT,
+    Incident,
+    Vote,
+)
+from slurm_ft.observe.restart_timeline import Recovery, find_recovering_commit, record_restart
+from slurm_ft.observe.run_incidents import Failovers
+
+INJECTION_WINDOW = 600.0
+"""The first failure within this many seconds of an injected fault is attributed to that fault."""
+
+
+class _Injections:
+    """The last fault that was injected into each replica, until an incident accounts for it."""
+
+    def __init__(self) -> None:
+        self._times: dict[int, float] = {}
+
+    def record(self, replica: int, t: float) -> None:
+        self._times[replica] = t
+
+    def consume(self, replica: int, now: float) -> bool:
+        """Forgets the replica's injected fault. Returns whether it explains a failure that is detected `now`."""
+        injected_at = self._times.pop(replica, -math.inf)
+        return now - injected_at < INJECTION_WINDOW
+
+    def forget_survived(self, incident: Incident) -> None:
+        """Forgets the injected abort from which a replica has recovered, so that its next failure counts as real."""
+        if incident.cause == COMM_ABORT and self._times.get(incident.replica) == incident.failed:
+            del self._times[incident.replica]
+
+
+class ReplicaIncidents:
+    """Follows the replicas' incidents."""
+
+    def __init__(self, book: IncidentBook, failovers: Failovers) -> None:
+        self._book = book
+        self._failovers = failovers
+        self._injections = _Injections()
+
+    def close_committed(self, event: Event, votes: Sequence[Vote]) -> None:
+        """Closes the incidents whose replicas have committed again in `votes`."""
+        for incident in self._book.open_incidents():
+            committed_at = find_recovering_commit(incident, event, votes)
+            if committed_at:
+                self._book.close_at_commit(incident, committed_at)
+                self._injections.forget_survived(incident)
+
+    def withdraw_effects_of_stop(self, event: Event, state: RunState) -> None:
+        """Drops the incidents that a stop has caused. Slurm's SIGTERM may reach job steps before the head."""
+        for incident in self._book.open_incidents():
+            is_recent = event.t - incident.failed < root_cause.STOP_WINDOW
+            is_effect = incident.failure is not None and _may_be_effect_of_stop(incident.failure, state)
+            if is_recent and is_effect and not incident.injected:
+                self._book.withdraw(incident)
+
+    def track(
+        self, previous: Replica, event: Event, state: RunState, t: float, votes: Sequence[Vote], expects_progress: bool
+    ) -> None:
+        """Applies an event of one replica. `previous` is that replica before it, and `state` is the run after it.
+
+        One event may do several things: first to the incident that was open, then through a new failure, and last by
+        ending the replica, which also closes the incident of that new failure.
+        """
+        replica = state.replicas[previous.id]
+        if _is_injection(event):
+            self._injections.record(replica.id, t)
+
+        ongoing = self._book.find_open(replica.id)
+        if ongoing is None:
+            self._open_without_failure(replica, event, state, t)
+        elif ongoing.cause != COMM_ABORT:
+            recovery = record_restart(ongoing, event, t, votes, expects_progress)
+            self._close_if_recovered(ongoing, recovery, t)
+
+        sign_of_recovery = Kind.PROGRESSED if expects_progress else Kind.RANKS_STARTED
+        if event.kind is sign_of_recovery or replica.state is State.DONE:
+            self._book.recover_inherited(replica.id)
+
+        if replica.failure is not None and replica.failure is not previous.failure:
+            self._track_failure(replica.failure, event, replica, state, previous.since)
+
+        if replica.state in FINAL and previous.state not in FINAL:
+            self._replica_ended(replica, ongoing)
+
+    def _open_without_failure(self, replica: Replica, event: Event, state: RunState, t: float) -> None:
+        """Opens an incident if the event reports a disturbance that the replica may survive without a restart."""
+        is_abort = _is_injection(event) and event.data.get("kind") == COMM_ABORT
+        if is_abort and state.uses_torchft:
+            self._book.open(_aborted_communication(replica, event, t))
+        elif notes.topic(event) is notes.Topic.LEFT_OUT:
+            self._book.open(_left_out(replica, event, t))
+
+    def _close_if_recovered(self, incident: Incident, recovery: Recovery, t: float) -> None:
+        if recovery is Recovery.COMMITTED:
+            self._book.close_at_commit(incident, t)
+        elif recovery is Recovery.RUNNING:
+            self._book.close(incident.replica, "healed")
+
+    def _track_failure(self, failure: Failure, event: Event, replica: Replica, state: RunState, since: float) -> None:
+        """Opens an incident for a new failure, or updates that of a revised one. It is not older than `since`."""
+        known = self._book.latest.get(replica.id)
+        if known is not None and _is_revision(failure, known):
+            if not failure.launch:  # otherwise it has the same cause, and another try has failed
+                set_cause(known, failure, event, replica, state)
+            return
+        if _may_be_effect_of_stop(failure, state) and not event.data.get("injected"):
+            return
+
+        self._end_superseded(replica.id, failure)
+        is_injected = self._injections.consume(replica.id, event.t)
+        failed_at = self._failovers.start_of(failure, since)
+        incident = Incident(replica.id, replica.attempt, failed_at, what="", cause="", injected=is_injected)
+        set_cause(incident, failure, event, replica, state)
+        incident.record_stage("detected", event.t)
+        self._book.open(incident)
+
+    def _end_superseded(self, replica: int, failure: Failure) -> None:
+        """Ends the incident that is open when a replica fails. Being left out was only the first sign of a hang."""
+        incident = self._book.find_open(replica)
+        if incident is None:
+            return
+        if failure.hung and incident.cause == LEFT_OUT:
+            self._book.withdraw(incident)
+        else:
+            self._book.close(replica, "failed again")
+
+    def _replica_ended(self, replica: Replica, ongoing: Incident | None) -> None:
+        """Closes the open incident of a replica in a final state. `ongoing` was open before the event."""
+        if ongoing is not None:
+            ongoing.lacked_nodes = replica.is_given_up and replica.reason_code is Reason.NODES_LOST
+        outcome, why = _outcome_of(replica)
+        self._book.close(replica.id, outcome, why)
+
+
+def _is_injection(event: Event) -> bool:
+    return event.kind is Kind.INJECTED and not event.data.get("error")
+
+
+def _may_be_effect_of_stop(failure: Failure, state: RunState) -> bool:
+    is_stopped_from_outside = bool(state.stop) and not state.giving_up
+    return is_stopped_from_outside and root_cause.may_follow_stop(failure)
+
+
+def _aborted_communication(replica: Replica, event: Event, t: float) -> Incident:
+    what = "communication with its peers was aborted"
+    return Incident(replica.id, replica.attempt, t, what, COMM_ABORT, rank=event.data.get("rank"), injected=True)
+
+
+def _left_out(replica: Replica, event: Event, t: float) -> Incident:
+    return Incident(replica.id, replica.attempt, t, notes.text_of(event), LEFT_OUT, stages={"detected": event.t - t})
+
+
+def _is_revision(failure: Failure, incident: Incident) -> bool:
+    """Returns whether `failure` is a new version of the incident's failure."""
+    return incident.failure is not None and incident.failure.number == failure.number
+
+
+def _outcome_of(replica: Replica) -> tuple[str, str]:
+    """Returns the outcome of the incident of a replica that has reached a final state, and the reason for it."""
+    if replica.state is State.FAILED:
+        return "given up", replica.why
+    if replica.state is State.DONE:
+        return "healed", ""
+    if replica.reason_code is Reason.PEERS_FINISHED:
+        return "finished", replica.why
+    return "stopped", replica.why

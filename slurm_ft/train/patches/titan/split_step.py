@@ -92,13 +92,13 @@ class _UpdateCall(_Call):
 
     def __init__(self, passes: int, trainer: Any, loss: torch.Tensor, metrics: _Metrics) -> None:
         super().__init__(passes, continues=True)
-        self._trainer = trainer
+        self._owner = trainer
         self._losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
         self._metrics = metrics
 
     def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any:
         metrics = self._metrics
-        return upstream.pass_result(self._trainer, next(self._losses), metrics.results, has_metrics=metrics.are_usable)
+        return upstream.pass_result(self._owner, next(self._losses), metrics.results, has_metrics=metrics.are_usable)
 
 
 class _EarlyClipping:

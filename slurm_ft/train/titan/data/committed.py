@@ -19,7 +19,7 @@ Source = tuple[Callable[[int, int], Any], str]
 """The `build` and `name` of a loader."""
 
 
-class CommittedLoader(abc.ABC):
+class CommittedLoader:
     """The batches of one rank. `build(shard, shards)` returns the config's loader for a shard of the dataset `name`.
 
     A subclass decides which batches a training step gets, and how a commit moves the positions. Its constructor ends
@@ -35,7 +35,7 @@ class CommittedLoader(abc.ABC):
 
     def __init__(self, build: Callable[[int, int], Any], name: str, max_skip: int) -> None:
         self._readers = ShardReaders(build, max_skip)
-        self._name = name
+        self._dataset_name = name
         self.sources: list[Source] = [(build, name)]
         """The loaders whose positions this one can continue. The last is the config's own."""
         self.tokens = Counter[int]()
@@ -133,7 +133,7 @@ class CommittedLoader(abc.ABC):
 
         Call it before `start_at` for a checkpoint that does not name its loader, such as one of plain torchtitan.
         """
-        self._readers.build, self._name = self.sources[-1]
+        self._readers.build, self._dataset_name = self.sources[-1]
 
     @property
     def may_run_dry(self) -> bool:
@@ -153,7 +153,7 @@ class CommittedLoader(abc.ABC):
     def state_dict(self) -> dict[str, Any]:
         """Returns the committed positions. They are the same on all replicas."""
         return {
-            "name": self._name,
+            "name": self._dataset_name,
             "offsets": list(self._layout.offsets),
             "positions": list(self._positions.pickles),
             "backlog": pickle.dumps(vars(self.backlog)),
@@ -170,12 +170,14 @@ class CommittedLoader(abc.ABC):
         replicas = self._replicas_for(len(state["offsets"]))
         self.load_token_count(state)
         build, name = self._source_for(state["name"])
-        if name != self._name:
+        if name != self._dataset_name:
             logger.info("the data continues with %s, which the checkpoint was trained with", name)
-            self._readers.build, self._name = build, name
+            self._readers.build, self._dataset_name = build, name
             self._readers.close_all()
-        if state["name"] != self._name:
-            logger.warning("the dataset changed from %s to %s; reading it from the start", state["name"], self._name)
+        if state["name"] != self._dataset_name:
+            logger.warning(
+                "the dataset changed from %s to %s; reading it from the start", state["name"], self._dataset_name
+            )
             self.start_at([0] * replicas)
             return
         layout = Layout(len(state["positions"]), tuple(state["offsets"]))

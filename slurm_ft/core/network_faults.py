@@ -76,7 +76,7 @@ def _has_working_settings(replica: Replica, state: RunState) -> bool:
     """Returns whether the run's network settings are known to work.
 
     A requeued job has the settings of the one before, whereas a new submission may have a mistake in them. The test's
-    event tells head/session_ending.py that the ranks were stuck, and so ends a series of such jobs.
+    event tells head/progress_reader.py that the ranks were stuck, and so ends a series of such jobs.
     """
     if replica.ever_joined:
         return True

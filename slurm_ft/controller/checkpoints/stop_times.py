@@ -36,7 +36,10 @@ class StopTimes:
 
     @property
     def requeue_by(self) -> float:
-        """After this, the job may no longer be able to requeue itself. Slurm itself requeues a preempted job."""
+        """After this, the job may no longer be able to requeue itself.
+
+        Slurm itself requeues a preempted job that takes too long.
+        """
         must_requeue = self.state.stop_code == EXIT_TRY_AGAIN and self.preemption is None
         return self._limit_with_grace if must_requeue else math.inf
 

@@ -98,6 +98,7 @@ class GlobalBatchLoader:
         order = Order(len(data), seed, shuffle)
         batches = MicroBatches(data, order, batch_size, seed, options)
         self._examples = Examples(order, batches, batch_size, seed)
+        self._held: set[int] = set()  # see GlobalStep
         self._has_run_a_pass = False
         self.trained: list[int] = []
         if global_batch_size is not None:
@@ -130,7 +131,7 @@ class GlobalBatchLoader:
         sync.announce(global_batch=True)
         sync.current_step()  # applies a peer's small state before the first pass
         self._check_shown_size()
-        step = GlobalStep(sync, self._plan, self._examples)
+        step = GlobalStep(sync, self._plan, self._examples, self._held)
         step.begin()
         self.trained = []
 

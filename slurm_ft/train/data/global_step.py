@@ -83,16 +83,19 @@ class GlobalStep:
     Call `begin`, and then iterate over `compute` and `commit`. Both yield micro-batches to the script, which runs a
     forward and backward pass for each.
 
+    `held` always has exactly the micro-batches that are in this replica's gradients. All steps of a loader share it,
+    like the gradients, which a second iterator clears in the middle of the first one's step.
+
     Attributes:
         trained: The dataset indices that this rank has contributed, once the step has committed.
     """
 
-    def __init__(self, sync: Step, plan: BatchPlan, examples: Examples) -> None:
+    def __init__(self, sync: Step, plan: BatchPlan, examples: Examples, held: set[int]) -> None:
         self._sync = sync
         self._plan = plan
         self._examples = examples
         self._buffers = StepBuffers(sync.state.model)
-        self._held: set[int] = set()  # always exactly the micro-batches that are in this replica's gradients
+        self._held = held
         self._nonfinite = _NonFiniteTries()
         self.trained: list[int] = []
 
@@ -207,7 +210,7 @@ class GlobalStep:
 
     def _drop_gradients(self) -> None:
         """Discards this replica's gradients, and what their micro-batches have made of the buffers."""
-        self._held = set()
+        self._held.clear()
         self._buffers.after = self._buffers.before
         self._sync.clear_gradients()
 

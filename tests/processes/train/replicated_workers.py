@@ -256,6 +256,23 @@ def misuse(folder: Any) -> None:
     send("trained")
 
 
+def second_iterator(folder: Any) -> None:
+    """A look at the loader within its loop clears the gradients, so the step must compute them again."""
+    import torch
+
+    from slurm_ft.train import GlobalBatchLoader
+
+    net, optimizer = linear()
+    loader = GlobalBatchLoader(torch.tensor([[1.0], [2.0], [4.0], [8.0]]), 1, optimizer, 4, shuffle=False)
+    for count, x in enumerate(loader):
+        if count == 2:
+            next(iter(loader))
+        net(x).sum().backward()
+    assert net.weight.grad.item() == 15 / 4
+    assert optimizer.step()
+    send("trained")
+
+
 def bad_data(folder: Any) -> None:
     """A batch that is always non-finite costs one update. Nothing but such batches is an error."""
     import pytest

@@ -65,7 +65,9 @@ def test_small_tensors_are_reduced_together(in_fork):
     in_fork(workers.bundled)
 
 
-@pytest.mark.parametrize("program", ["misuse", "bad_data", "incomplete_checkpoints", "sampler_positions"])
+@pytest.mark.parametrize(
+    "program", ["misuse", "second_iterator", "bad_data", "incomplete_checkpoints", "sampler_positions"]
+)
 def test_single_replica(start_run, tmp_path, program):
     run = start_run(1)
     trained(run, run.start(getattr(workers, program), tmp_path, replica=0))

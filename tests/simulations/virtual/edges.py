@@ -35,8 +35,8 @@ from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.health.pairs import PairTester
 from slurm_ft.keeper import client as keeper_client
+from slurm_ft.keeper import held_copies, remote
 from slurm_ft.keeper import network as keeper_network
-from slurm_ft.keeper import remote
 from slurm_ft.keeper import server as keeper_server
 from slurm_ft.launch import detached, process
 from slurm_ft.launch.process import WatchedProcess
@@ -63,7 +63,7 @@ from tests.simulations.virtual.network import Client, Network, Server
 from tests.simulations.virtual.slurm import Slurm
 from tests.simulations.virtual.sockets import Sockets
 
-SOCKET_USERS = (rank_socket, progress, keeper_client, keeper_server, keeper_network, remote, socketserver)
+SOCKET_USERS = (rank_socket, progress, keeper_client, keeper_server, keeper_network, held_copies, remote, socketserver)
 """The modules that run unchanged on virtual sockets."""
 
 Attributes = list[tuple[object, str, Callable]]

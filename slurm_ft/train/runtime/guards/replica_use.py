@@ -19,7 +19,6 @@ import enum
 import os
 import sys
 import threading
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 from slurm_ft.train.patches import environ as environ_patches
@@ -61,13 +60,13 @@ class _Use(enum.Enum):
     UNAWARE = "unaware"
 
 
-@dataclass
 class _Observations:
     """What the program has done so far."""
 
-    steps: int = 0
-    world_size: int = 1  # at the last step, because the program may destroy its group before it saves or exits
-    has_read_variable: bool = False
+    def __init__(self) -> None:
+        self.steps = 0
+        self.world_size = 1  # at the last step, because the program may destroy its group before it saves or exits
+        self.has_read_variable = False
 
 
 class _Guess(Protocol):

@@ -401,7 +401,7 @@ def _checkpoint_advice(state: StateDescription, setup: Setup, job: Cost) -> str 
     if job.loss is not LostWork.UNKNOWN or job in (UNVERIFIED, UNLOCATED):
         return None
     if setup.is_submitit:
-        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs jobs submitit`"
+        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs submitit`"
         return f"slurm-ft cannot tell whether the function resumes ({remedy})"
     if state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"

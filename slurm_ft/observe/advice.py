@@ -21,7 +21,7 @@ TARGET_GOODPUT = 95.0
 MAX_ADVICE = 3
 SUBMITIT_REQUEUE = (
     "unless the job is in the queue again, submit it again. At a time limit, submitit requeues only a function with a "
-    "`checkpoint` method, up to max_num_timeout times: see `slurm-ft docs jobs submitit`"
+    "`checkpoint` method, up to max_num_timeout times: see `slurm-ft docs submitit`"
 )
 
 

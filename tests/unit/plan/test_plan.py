@@ -21,7 +21,7 @@ from tests.support.histories import T0, failed_run, long_run, write_run
 
 DAY = 86_400.0
 BENCH = Setting(replicas=8, nodes=1, spares=0, min_replicas=1, seconds=80.0, rates={}, step=0.2, sync_steps=20)
-"""The runs of docs/performance.md, Goodput."""
+"""The runs of `scripts/bench/recovery --goodput`."""
 LARGE = Setting(
     100, 2, 40, 90, 7 * DAY, {SimulatedCause.HOST: 2e-7, SimulatedCause.PROCESS: 2e-6}, step=4.0, sync_steps=20
 )

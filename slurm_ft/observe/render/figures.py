@@ -10,7 +10,6 @@ import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -50,14 +49,6 @@ UNITS = ((300.0, 1.0, "s"), (3 * 3600.0, 60.0, "min"), (3 * 86_400.0, 3600.0, "h
 """Units of the time axis: the longest duration to use it for, its length in seconds, and its name."""
 
 
-def _lowest_count(points: Points) -> float:
-    """Returns the fewest participants after a loss or at the end of a job, and so ignores the ramp-up of each job."""
-    pairs = list(pairwise([*(count for _, count in points), math.nan]))
-    after_losses = [after for before, after in pairs if after < before]
-    at_job_ends = [before for before, after in pairs if math.isnan(after)]
-    return min(after_losses + at_job_ends)
-
-
 def _draw_participants(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     from matplotlib.ticker import MaxNLocator
 
@@ -68,8 +59,7 @@ def _draw_participants(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     failures = [incident.failed - (run.ledger.began or 0.0) for incident in run.ledger.incidents.all]
     times = [t for t, _ in points if not math.isnan(t)] + failures
     counts = [count for _, count in points if not math.isnan(count)]
-    low = _lowest_count(points) - 0.5
-    top = max(counts) + 0.5
+    top = 1.15 * max(counts)  # leaves room for the markers
     _, seconds, unit = next(row for row in UNITS if max(times) <= row[0])
     _line(axes, [(t / seconds, count) for t, count in points], "black")
     if failures:
@@ -79,7 +69,7 @@ def _draw_participants(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         axes.set_title(f"▾ {text.plural(len(failures), 'failure')}", loc="right", fontsize=8)
     axes.yaxis.set_major_locator(MaxNLocator(5, integer=True, min_n_ticks=1))
     axes.set(xlabel=f"time since the start ({unit})", ylabel="participating replicas")
-    axes.set(xlim=(min(times) / seconds, None), ylim=(low, top))
+    axes.set(xlim=(min(times) / seconds, None), ylim=(0, top))
 
 
 def _draw_loss(axes: Axes, runs: Sequence[PlottedRun]) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import matplotlib
 import pytest
+from matplotlib.figure import Figure
 
 from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
@@ -59,9 +60,12 @@ def test_replica_outside_the_quorum_does_not_participate() -> None:
     assert [count for _, count in on_the_page] == [2, 1, 2]
 
 
-@pytest.mark.parametrize(("second_job", "lowest"), [([1, 9, 16], 15), ([1, 12], 12), ([1, 16, 13, 16], 13)])
-def test_axis_of_participants_ignores_the_start_of_each_job(second_job, lowest):
-    assert figures._lowest_count(list(enumerate([1, 16, 15, 16, math.nan, *second_job]))) == lowest
+def test_axis_of_participants_starts_at_zero():
+    """Otherwise the loss of one replica in three looks like the loss of all."""
+    axes = Figure().subplots()
+    figures.KINDS["participants"].draw(axes, [run_of(healed_run())])
+    bottom, top = axes.get_ylim()
+    assert bottom == 0 and top > 3
 
 
 def test_participants_without_torchft() -> None:

@@ -1,6 +1,7 @@
 """Computes the goodput of a rehearsal and the cost of its faults, from the ranks' own records.
 
-Goodput is the time of the training steps that reached the model, over the time of all replicas.
+Goodput is defined as in `slurm-ft report`: the time of the work that reached the model, including its usual
+synchronization, over the time of all replicas.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ class Interval:
     @property
     def overhead(self) -> float:
         return self.seconds - max(self.work, default=0.0)
+
+    def stall(self, usual_overhead: float) -> float:
+        return self.overhead - usual_overhead if self.is_disturbed else 0.0
 
 
 def kept_steps(commit: Row, sync_steps: int) -> int:
@@ -79,13 +83,21 @@ class Analysis:
     def _between(self, began: float, ended: float) -> list[Interval]:
         return [each for each in self._intervals if began < each.ended <= ended]
 
-    def _goodput(self, intervals: list[Interval]) -> float:
-        return sum(sum(each.work) for each in intervals) / sum(self._replicas * each.seconds for each in intervals)
+    def _replica_seconds(self, intervals: list[Interval]) -> float:
+        return self._replicas * sum(each.seconds for each in intervals)
+
+    def _usual_overhead(self, window: list[Interval]) -> float:
+        """The baseline is from the same minutes, because the machine's load may change."""
+        return median([each.overhead for each in window if not each.is_disturbed] or [self._sync_seconds])
 
     def _stall(self, window: list[Interval]) -> float:
-        """The baseline is from the same minutes, because the machine's load may change."""
-        usual = median([each.overhead for each in window if not each.is_disturbed] or [self._sync_seconds])
-        return sum(each.overhead - usual for each in window if each.is_disturbed)
+        usual = self._usual_overhead(window)
+        return sum(each.stall(usual) for each in window)
+
+    def _lost(self, intervals: list[Interval], usual_overhead: float) -> float:
+        """Returns the replica-seconds of stalls and of absent replicas."""
+        useful = sum(len(each.work) * (each.seconds - each.stall(usual_overhead)) for each in intervals)
+        return self._replica_seconds(intervals) - useful
 
     def _cost(self, windows: list[list[Interval]], every: float) -> dict[str, Any]:
         """Averages the faults of one kind, given the intervals that follow each.
@@ -97,13 +109,14 @@ class Analysis:
         intervals = list(itertools.chain.from_iterable(windows))
         missed = sum(self._replicas - len(each.work) for each in intervals)
         absence = missed * fmean(each.seconds for each in self._quiet) / len(windows)
-        lost_share = (fmean(stalls) + absence / SCALED_REPLICAS) / every
+        lost = sum(self._lost(window, self._usual_overhead(window)) for window in windows)
+        scaled_loss = (fmean(stalls) + absence / SCALED_REPLICAS) / every
         return {
             "stalls": [round(stall, 1) for stall in stalls],
             "stall_seconds": round(fmean(stalls), 1),
             "absence_seconds": round(absence, 1),
-            "goodput": round(self._goodput(intervals), 4),
-            "scaled_goodput": round(self._goodput(self._quiet) * max(1 - lost_share, 0), 4),
+            "goodput": round(1 - lost / self._replica_seconds(intervals), 4),
+            "scaled_goodput": round(max(1 - scaled_loss, 0), 4),
         }
 
     def _costs(self, every: float) -> dict[str, Any]:
@@ -127,19 +140,17 @@ class Analysis:
     def compare(self, reported: dict[str, float]) -> dict[str, float]:
         """Returns the goodput of `slurm-ft report`, and the same from the ranks' records.
 
-        That counts a whole undisturbed interval as useful, with its sync step, and so the time before the first commit.
+        Both count the time before the first commit as useful.
         """
-        lost = 0.0
-        for each in self._intervals:
-            stall = each.overhead - self._sync_seconds if each.is_disturbed else 0.0
-            lost += self._replicas * each.seconds - len(each.work) * (each.seconds - stall)
+        lost = self._lost(self._intervals, self._sync_seconds)
         return {"report": round(reported["percent"] / 100, 4), "ranks": round(1 - lost / reported["possible"], 4)}
 
     def summary(self, every: float) -> dict[str, Any]:
         """`scaled_goodput` is for SCALED_REPLICAS, with a fault of that kind in `every` seconds."""
         restarts = sum(row["t"] > self._faults[0]["t"] for row in self._rows["start"])
+        quiet_work = sum(sum(each.work) for each in self._quiet)
         return {
-            "goodput_without_faults": round(self._goodput(self._quiet), 4),
+            "share_outside_passes": round(1 - quiet_work / self._replica_seconds(self._quiet), 4),
             "sync_seconds": round(self._sync_seconds, 2),
             "faults": len(self._faults),
             "costs": self._costs(every),

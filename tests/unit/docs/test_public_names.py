@@ -16,16 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "jobs.md").read_text(encoding="utf-8")
 SUBMITTING = PAGE.partition("\n## Submitting from Python")[2].partition("\n## ")[0]
 CODE = " ".join(re.findall(r"```python(.*?)```", SUBMITTING, re.DOTALL) + re.findall(r"`([^`\n]+)`", SUBMITTING))
-OTHERS = {
-    "AutoExecutor",
-    "Checkpointable",
-    "CommandFunction",
-    "JobEnvironment",
-    "TorchDistributedEnvironment",
-    "Manager",
-}
-"""submitit's, and torchft's."""
-NAMES = set(re.findall(r"\b[A-Z][a-z]\w+", CODE)) - OTHERS
+NAMES = set(re.findall(r"\b[A-Z][a-z]\w+", CODE))
 
 
 @pytest.mark.parametrize("name", sorted({*NAMES, *slurm_ft.__all__}))

@@ -29,10 +29,10 @@ def summary(**survivor):
 def test_a_fault_costs_the_survivors_stall_and_one_replicas_absence():
     result = summary()
     abort = result["costs"]["abort"]
-    assert (result["sync_seconds"], result["goodput_without_faults"]) == (10, 0.9)
+    assert (result["sync_seconds"], result["share_outside_passes"]) == (10, 0.1)
     assert (abort["stall_seconds"], abort["absence_seconds"]) == (10, 100)
-    assert abort["goodput"] == pytest.approx(270 / 420, abs=1e-4)
-    assert abort["scaled_goodput"] == pytest.approx(0.9 * (16 * 190 - 100) / (16 * 200), abs=1e-4)
+    assert abort["goodput"] == pytest.approx(300 / 420, abs=1e-4)
+    assert abort["scaled_goodput"] == pytest.approx((16 * 190 - 100) / (16 * 200), abs=1e-4)
     assert result["costs"]["link"] is None
     assert (result["healthy_intervals_lost"], result["unplanned_restarts"], result["replicas_equal"]) == (0, 0, True)
 

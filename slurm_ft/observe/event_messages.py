@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
 from collections.abc import Sequence
 
 from slurm_ft.core.commits import from_record
@@ -101,14 +102,17 @@ class EventMessages:
         return f"{message}, the first of attempt {data.get('attempt', '?')}"
 
     def _failed_votes(self, event: Event) -> str | None:
-        messages = []
+        # The record has a group for each text of an error, which differs between survivors by its addresses.
+        voters: dict[tuple[int, int, str | None], set[int]] = defaultdict(set)
         for replicas, commits in from_record(event):
-            if commits.committed:
-                continue
-            subject = f"replica {replicas[0]}" if len(replicas) == 1 else f"{len(replicas)} replicas"
-            lost = plural(commits.lost, "training step")
-            message = f"sync step {commits.last} was not committed by {subject} ({lost} each)"
-            error = self._shown_error(commits.error, replicas, event.t)
+            if not commits.committed:
+                error = self._shown_error(commits.error, replicas, event.t)
+                voters[commits.last, commits.lost, error or None].update(replicas)
+
+        messages = []
+        for (step, lost, error), failed in voters.items():
+            subject = f"replica {min(failed)}" if len(failed) == 1 else f"{len(failed)} replicas"
+            message = f"sync step {step} was not committed by {subject} ({plural(lost, 'training step')} each)"
             if error:
                 message += f": {error}"
             messages.append(message)

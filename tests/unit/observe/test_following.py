@@ -8,6 +8,7 @@ import pytest
 
 from slurm_ft.api import Run
 from slurm_ft.cli import submit, submit_follow
+from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
 from slurm_ft.observe.event_lines import EventFormatter
@@ -69,6 +70,26 @@ def test_retried_commit_is_not_reported_as_lost(tmp_path: Path) -> None:
     assert out.getvalue().count("not committed") == 1
     assert "sync step 3 was not committed (20 training steps)\n" in out.getvalue()
     assert "sync step 3 was committed on a retry\n" in out.getvalue()
+
+
+def test_survivors_of_one_failure_share_a_message(tmp_path: Path) -> None:
+    h = History(4)
+    for replica in range(4):
+        h.launch(0.1, replica).ranks(0.5, replica).commit(1, replica, 1)
+    h.killed(2, 3)
+    reset = "RuntimeError: [gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:{}: Connection reset by peer"
+    errors = [reset.format(5000), reset.format(5001), "out of memory"]
+    groups = [
+        ((replica,), Commits(2, 2, T0 + 2.1, T0 + 2.1, 1, committed=False, lost=1, error=error))
+        for replica, error in enumerate(errors)
+    ]
+    h.at(2.2, Kind.COMMITS, None, **to_record(groups)).ended(3)
+    out = io.StringIO()
+    follow(write_run(tmp_path / "r", h.sorted()), out, False)
+    assert (
+        " sync step 2 was not committed by 2 replicas (1 training step each);"
+        " sync step 2 was not committed by replica 2 (1 training step each): out of memory\n"
+    ) in out.getvalue()
 
 
 def test_until_ends_the_view_after_a_final_read(tmp_path: Path) -> None:

@@ -109,7 +109,10 @@ def _has_state_of_training(replica: Replica) -> bool:
 
 
 def may_join_first(replica: Replica, state: RunState) -> bool:
-    """Returns whether the replica may train with a replica 0 that finishes after its peers."""
+    """Returns whether the replica may train with a replica 0 that finishes after its peers.
+
+    A replica that has started late may, so that replica 0 gets a quorum if `min_replicas` is above 1.
+    """
     first = state.replicas[0]
     first_trains_on = first.state in RANKS_RUN and may_finish_alone(first, state)
     return first_trains_on and _may_train_again(replica, state)

@@ -190,7 +190,11 @@ def _reconnected(replica: Replica, event: Event) -> Replica:
 
 
 def ran_long(replica: Replica, event: Event) -> bool:
-    """Returns whether the ranks had run for long enough to count as progress, even if they reported none."""
+    """Returns whether the ranks had run for long enough to count as progress, even if they reported none.
+
+    That takes ten minutes. If a collective between nodes has then failed, the ranks may have waited in it for its whole
+    timeout, so it takes 40 minutes.
+    """
     if replica.state not in RANKS_RUN:
         return False
     seconds = event.t - replica.since

@@ -82,6 +82,9 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
     `agent_timeout`, unless it may have to write a result or complete the writer's quorum, and enough replicas remain. A
     first attempt without a commit gets `finish_grace`. Both count from when a replica last left the training.
+
+    A replica 0 that is to load its peers' final model gets `outage_timeout`, and at least `finish_grace`, from when the
+    first peer finished.
     """
     if not state.uses_torchft or state.first_done is None:
         return None

@@ -37,7 +37,8 @@ class StallTimer:
     def limit(self, hang_after: float, paused: bool) -> float:
         """Returns the seconds without progress that count as a stall.
 
-        Earlier pauses, such as for checkpoints, raise the limit.
+        That is the longest of `hang_after`, 20 usual steps, and twice the longest pause so far, such as for a
+        checkpoint. Pauses raise it to at most ten times `hang_after`, which is also what an announced pause gets.
         """
         usual = math.inf if paused else 2 * self._longest
         return max(hang_timeout(self.step_times, (), hang_after), min(usual, GRACE_FACTOR * hang_after))

@@ -142,7 +142,12 @@ class StoreSetup(NamedTuple):
 
 
 def choose_stores(setup: StoreSetup) -> tuple[frozenset[str], bool, SnapshotPolicy]:
-    """Returns the keeper's modes, whether there are just-in-time checkpoints, and how snapshots are taken."""
+    """Returns the keeper's modes, whether there are just-in-time checkpoints, and how snapshots are taken.
+
+    Unless `every` is given, requested snapshots are taken at every step if they are the only store. Otherwise they are
+    spaced by their cost, for which the ranks must meet. Several ranks under DDP or without a process group cannot, and
+    use snapshot_store.py's `UNAGREED_INTERVAL`.
+    """
     # A single rank has no survivors, but can write its state after an exception, at a stop and at the end.
     writes_alone = setup.group_size == 1 and not setup.modes and not setup.has_imported_torchft
     has_jit = setup.ddp_wrappers is not None and (setup.ddp_wrappers > 0 or writes_alone)

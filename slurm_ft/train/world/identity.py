@@ -247,7 +247,11 @@ def _continues_renamed(new: Identity, only: Known, known: Sequence[Known]) -> bo
 
 
 def _is_next_trial(new: Identity, known: Known) -> bool:
-    """Returns whether the script itself has chosen other settings than those of an interrupted training."""
+    """Returns whether the script itself has chosen other settings than those of an interrupted training.
+
+    It has if the command, its pinned files, the training's `inputs` and the number of ranks are all unchanged.
+    `--force-resume` turns this off.
+    """
     if known.is_over or not known.is_unedited:
         return False
     old = known.identity

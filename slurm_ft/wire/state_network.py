@@ -66,7 +66,12 @@ def _interface_pattern(environ: Mapping[str, str]) -> str:
 def select_network(
     paths: RunPaths, environ: Mapping[str, str], host: str, role: str, route: str, nodes: int
 ) -> StateNetwork:
-    """Selects the network of one process, the `role` on `host`, in a run of `nodes` nodes. May block for seconds."""
+    """Selects the network of one process, the `role` on `host`, in a run of `nodes` nodes. May block for seconds.
+
+    The first that is set of `--state-interface`, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME limits the choice. An
+    interface that one of the first two has named is not probed. If `route` is IPv6 or loopback, only
+    `--state-interface` selects an interface. Heals choose their cards in train/replicas/healing/transport/cards.py.
+    """
     override = environ.get(env.STATE_INTERFACE, "")
     if override == "none":
         return StateNetwork()

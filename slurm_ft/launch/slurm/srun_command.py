@@ -49,6 +49,7 @@ NO_FABRIC = "--network=no_vni"
 """The srun option for a job step that uses only TCP. Slurm ignores it on networks other than Slingshot.
 
 A job step with a virtual network ID reserves part of the Slingshot card for each of its CPUs, and only a few fit.
+So keepers, staging, probes, the checks of idle spare nodes and a new head start without one.
 """
 HOLDER_NAME = "sft-hold-cores"
 

@@ -166,7 +166,11 @@ def _count_row_names(file: files.DataFile, header: _Row, sample: Sequence[_Row],
 
 
 def _start_with_names(rows: Sequence[_Row], header: _Row, separator: str, extra: int) -> bool:
-    """Tells row names from a text that is cut at an unquoted separator, such as `Hello, world`."""
+    """Tells row names from a text that is cut at an unquoted separator, such as `Hello, world`.
+
+    The row names of R and pandas need no name in the header. They are accepted if the file shows that it quotes its
+    texts, or if they are numbers or dates and nothing suggests a cut text.
+    """
     if not any(row.fields[-1] for row in rows):  # each row only ends with a separator
         return False
     quotes_strings = all(row.source.startswith('"') for row in (header, *rows))

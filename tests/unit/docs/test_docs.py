@@ -200,7 +200,8 @@ def test_every_page_is_reached_from_the_readme() -> None:
         targets = re.findall(r"\]\(([^)#:]+)\)", prose_and_code(path)[0])
         left += [(path.parent / target).resolve() for target in targets]
     assert not [path for path in PAGES if path.is_relative_to(ROOT / "docs") and path not in reached]
-    for name in ("ARCHITECTURE.md", "CODE_INDEX.md", "CONTRIBUTING.md", "scripts/README.md", "tests/README.md"):
+    guides = ("ARCHITECTURE.md", "CODE_INDEX.md", "CONTRIBUTING.md", "DESIGN.md")
+    for name in (*guides, "scripts/README.md", "scripts/bench/README.md", "tests/README.md"):
         assert ROOT / name in reached
 
 

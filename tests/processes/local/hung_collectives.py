@@ -11,7 +11,7 @@ PROGRAM = """
 import ctypes, datetime, os, sys, threading, time
 from pathlib import Path
 import torch, torch.distributed as dist
-from slurm_ft.train import report
+from slurm_ft.train import report, report_phase
 
 fault, *options = sys.argv[1:]
 rank = int(os.environ["RANK"])
@@ -78,6 +78,7 @@ def train():
         loss = gradient.sum().item()
         if step > 1:  # a slow start is no hang
             report(step=step, loss=loss)
+    report_phase("finished")  # under load, the exit can take longer than the tests' hang timeout
 
 
 if __name__ == "__main__":

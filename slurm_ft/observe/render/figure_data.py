@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import NamedTuple
@@ -129,19 +129,28 @@ def losses(run: PlottedRun) -> Points:
 def _means(votes: Iterable[Group]) -> Iterator[Sample]:
     """Yields the mean loss of each batch of commits.
 
+    Batches belong together if they begin at the same step: a failure or the run's end cuts them at different steps.
     Skips batches of only a few replicas, as just after a restart: among the means of all replicas they would be spikes.
     """
-    by_quorum: dict[int | None, dict[tuple[int, int], list[Group]]] = defaultdict(lambda: defaultdict(list))
+    by_quorum: dict[int | None, dict[int, list[Group]]] = defaultdict(lambda: defaultdict(list))
     for replicas, batch in votes:
         if batch.committed and batch.loss is not None:
-            by_quorum[batch.quorum_id][batch.first, batch.last].append((replicas, batch))
+            by_quorum[batch.quorum_id][batch.first].append((replicas, batch))
     for quorum in by_quorum.values():
-        counts = {steps: sum(len(replicas) for replicas, _ in groups) for steps, groups in quorum.items()}
-        for steps, groups in quorum.items():
-            if 2 * counts[steps] > max(counts.values()):
-                train = next((batch.train for _, batch in groups if batch.train), steps)
-                loss = mean((batch.loss, len(replicas)) for replicas, batch in groups)
-                yield groups[0][1].ended, sum(train) / 2, loss or 0.0, counts[steps]
+        counts = {first: sum(len(replicas) for replicas, _ in groups) for first, groups in quorum.items()}
+        for first, groups in quorum.items():
+            if 2 * counts[first] > max(counts.values()):
+                yield _mean_of(groups)
+
+
+def _mean_of(groups: Sequence[Group]) -> Sample:
+    """Returns the mean loss of batches that begin together, at the middle of the batch that most replicas share."""
+    with_training_steps = [group for group in groups if group[1].train] or groups
+    _, usual = max(with_training_steps, key=lambda group: len(group[0]))
+    steps = usual.train or (usual.first, usual.last)
+    loss = mean((batch.loss, len(replicas)) for replicas, batch in groups)
+    count = sum(len(replicas) for replicas, _ in groups)
+    return usual.ended, sum(steps) / 2, loss or 0.0, count
 
 
 def thin(points: Points, limit: int = MAX_POINTS) -> Points:

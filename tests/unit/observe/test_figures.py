@@ -16,7 +16,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.observe import participation
 from slurm_ft.observe.render import figures
 from slurm_ft.observe.render.figure_data import MAX_POINTS, PlottedRun, losses, participants, recovery, thin
-from tests.support.histories import History, failed_run, healed_run, write_run
+from tests.support.histories import T0, History, failed_run, healed_run, write_run
 
 MAGIC = {"png": b"\x89PNG", "svg": b"<?xml", "pdf": b"%PDF"}
 DAY = 86_400.0
@@ -106,6 +106,14 @@ def test_replica_restarting_alone_does_not_overwrite_the_loss() -> None:
         h.commit(12.0 + step, 2, step, attempt=2, quorum_id=9, loss=99.0)
     assert counts(h.sorted()) == [(1.0, 3), (10.5, 2), (12.0, 3)]
     assert losses(run_of(h.sorted())) == [(step, 10.0 - step) for step in range(10)]
+
+
+def test_loss_includes_batches_that_end_at_different_steps():
+    h = History(4)
+    for replicas, first, last, loss in [((0, 1, 2, 3), 0, 10, 4.0), ((0, 1), 11, 21, 2.0), ((2, 3), 11, 20, 3.0)]:
+        batch = Commits(first, last, T0 + first, T0 + last, 1, loss=loss, train=(first, last))
+        h.at(last + 1, Kind.COMMITS, None, **to_record([(replicas, batch)]))
+    assert losses(run_of(h.events)) == [(5, 4.0), (16, 2.5)]
 
 
 def test_loss_from_before_healing_is_dropped() -> None:

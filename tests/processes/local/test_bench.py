@@ -49,7 +49,7 @@ def require_devcluster(with_network=False):
 
 
 def test_every_benchmark_has_a_smoke_test():
-    scripts = {file.name for file in BENCH.iterdir() if file.is_file()}
+    scripts = {file.name for file in BENCH.iterdir() if file.is_file() and file.suffix != ".md"}
     assert scripts == set(re.findall(r'\brun\("(\w+)"', Path(__file__).read_text()))
 
 

@@ -579,7 +579,8 @@ class Manager(ManagerBase):
         self._heal_barrier.before_collective()
 
         tensor = args[0] if args else kwargs["tensor"]
-        is_average = len(args) == 1 and "reduce_op" not in kwargs
+        reduce_op = args[2] if len(args) > 2 else kwargs.get("reduce_op", torch.distributed.ReduceOp.AVG)
+        is_average = reduce_op == torch.distributed.ReduceOp.AVG
         if self.interval is not None and is_average:
             self._weigh_in_place(tensor.detach())
         if self.checks_gradients and self.errored() is None:

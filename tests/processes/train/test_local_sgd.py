@@ -384,3 +384,27 @@ def test_rank_that_missed_the_heal_fails_before_its_all_reduce(monkeypatch):
     assert calls == ["abort", "all-reduce"]
     with pytest.raises(RuntimeError, match="its replica was healed to 3"):
         manager.should_commit()
+
+
+@pytest.mark.parametrize(
+    ("call", "term"),
+    [
+        (lambda reduce, tensor: reduce(tensor), 1.5),
+        (lambda reduce, tensor: reduce(tensor=tensor), 1.5),
+        (lambda reduce, tensor: reduce(tensor, False), 1.5),
+        (lambda reduce, tensor: reduce(tensor, reduce_op=torch.distributed.ReduceOp.AVG), 1.5),
+        (lambda reduce, tensor: reduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM), 1.0),
+        (lambda reduce, tensor: reduce(tensor, False, torch.distributed.ReduceOp.MAX), 1.0),
+    ],
+    ids=["plain", "tensor by keyword", "positional quantize", "explicit average", "sum", "positional maximum"],
+)
+def test_an_average_is_weighted_however_its_arguments_are_passed(monkeypatch, call, term):
+    monkeypatch.setattr(ft.ManagerBase, "allreduce", lambda *_, **__: None)
+    manager = bare(0, 0, ["a", "b", "c"], _timer=SimpleNamespace(pause=lambda: None), _checkpoint_transport=None)
+    manager._heal_barrier = SimpleNamespace(before_collective=lambda: None)
+    manager._pg = None
+    manager.interval = SimpleNamespace()
+    manager.sync_step_state = SyncState(SyncPhase.REDUCING, weight=1.5)  # two of three replicas have work
+    tensor = torch.ones(1)
+    call(manager.allreduce, tensor)
+    assert tensor.item() == term

@@ -56,7 +56,7 @@ class PositionReport:
         self._request_records()
 
     def on_records(self, rank: int, packet: FlightRecords) -> None:
-        # With NCCL, a rank that has entered the collective late also times out. Its earlier records show the cause.
+        # A rank that has entered the collective late can also time out. Its earlier records show the cause.
         is_outdated = self._deadline is not None and time.monotonic() > self._deadline
         if packet["timed_out"]:
             self._timed_out.add(rank)

@@ -43,6 +43,7 @@ Entry = Mapping[str, Any]
 
 _collecting = threading.Lock()
 _has_timed_out = threading.Event()
+_collected: RankRecords | None = None  # the summary of this rank's last collection
 
 
 def on_request(command: Mapping[str, Any]) -> None:
@@ -67,7 +68,11 @@ def after_timeout(last_has_failed: bool = False) -> None:
 
     def collect() -> None:
         with _collecting:
-            _collect(timed_out=True, last_has_failed=last_has_failed)
+            if _collected is None or last_has_failed:
+                _collect(timed_out=True, last_has_failed=last_has_failed)
+            else:
+                # The earlier records show the hang. By now, the late rank may have entered the collective and ended it.
+                progress.send("flight_records", records=_collected, timed_out=True, complete=True)
 
     _has_timed_out.set()
     collector = threading.Thread(target=collect, name="slurm-ft flight records", daemon=True)
@@ -124,6 +129,7 @@ def _collect(timed_out: bool, last_has_failed: bool) -> None:
     The first summary stands if the rest is too slow: torch imports its compiler to resolve the lines, and the file
     system may be the cause of the hang.
     """
+    global _collected
     records: RankRecords = {"members": {}, "collectives": []}
     with suppress_logged("the flight records are incomplete", Exception):
         dumps = _read(with_frames=False)
@@ -134,6 +140,7 @@ def _collect(timed_out: bool, last_has_failed: bool) -> None:
             if os.environ.get("TORCH_INCLUDE_STACK_TRACE") != "0":
                 dumps = _read(with_frames=True)
                 records = summarize(dumps, members, last_has_failed)
+            _collected = records
             _write(dumps)
     progress.send("flight_records", records=records, timed_out=timed_out, complete=True)
 

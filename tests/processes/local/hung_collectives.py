@@ -44,6 +44,12 @@ def block_backend():
     Path("blocked").touch()
 
 
+def wait_for_all_dumps():
+    run = Path(os.environ["SLURM_FT_RUN"])
+    while len({path.name for path in run.glob("replicas/0/*/flight_records/*/rank_*")}) < dist.get_world_size():
+        time.sleep(0.1)
+
+
 def train():
     device = torch.device("cuda", rank) if torch.cuda.is_available() else torch.device("cpu")
     if device.type == "cuda":
@@ -62,10 +68,8 @@ def train():
             block_backend()
         if now == "sleep" and rank == 2:
             time.sleep(3600)
-        if now == "late" and rank == 2:  # it goes on once it has been asked for its records
-            while not list(Path(os.environ["SLURM_FT_RUN"]).glob("replicas/0/*/flight_records/*/rank_2")):
-                time.sleep(0.1)
-            time.sleep(1)
+        if now == "late" and rank == 2:
+            wait_for_all_dumps()
         if now == "freeze" and rank == 2:
             os.kill(os.getpid(), 19)
         if now == "operation" and rank == 2:

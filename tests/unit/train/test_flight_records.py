@@ -8,7 +8,7 @@ import pytest
 from slurm_ft import env
 from slurm_ft.train.patches import flight_recorder
 from slurm_ft.train.runtime import flight_records
-from tests.unit.core.test_hang_verdict import entry
+from tests.support.flight_entries import entry
 
 
 @pytest.fixture

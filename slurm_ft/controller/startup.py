@@ -18,7 +18,7 @@ from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
 from slurm_ft.controller.dispatch import Dispatcher
-from slurm_ft.controller.earlier_jobs import Resume
+from slurm_ft.controller.earlier_jobs import Resume, recorded_checkpoints
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
 from slurm_ft.controller.history import History
 from slurm_ft.controller.lighthouse import server as lighthouse
@@ -259,6 +259,8 @@ class SessionStartup:
     async def _record_resume(self, history: History) -> None:
         if history.started is None or self._is_relaunch(history):
             return
+        recorded = await asyncio.to_thread(recorded_checkpoints, self.paths)
+        await self.checkpoints.catalog.catch_up(recorded)
         resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
         self.training.resume = resume
         for text in resume.notes:

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import Any
 
 from slurm_ft.controller.checkpoints.retention import Retention
 from slurm_ft.core.checkpoints import Checkpoint, Index
@@ -65,6 +66,15 @@ class CheckpointIndex:
         newest = {owner: self.index.newest(owner) for owner in self.index.owners}
         return all(item is None or item in self._listed.get(owner, ()) for owner, item in newest.items())
 
+    async def catch_up(self, recorded: Iterable[Mapping[str, Any]]) -> None:
+        """Writes `saved.json` if its `recorded` entries lack the newest checkpoint of the event log.
+
+        That happens if a job is lost between the two writes. Its next job would resume from an older checkpoint.
+        """
+        logged = self.index.to_json()["saves"]
+        if logged and _identity(logged[-1]) not in map(_identity, recorded):
+            await self._write()
+
     async def publish(self) -> None:
         while True:
             await self._stale.wait()
@@ -118,3 +128,8 @@ class CheckpointIndex:
                 "last_save() does not find it, and a restart would lose its steps"
             )
         self._last_resort = content
+
+
+def _identity(entry: Mapping[str, Any]) -> tuple[object, ...]:
+    """Returns what `last_save()` reads from an entry of `saved.json` to resume."""
+    return entry["step"], entry.get("path"), entry.get("parts")

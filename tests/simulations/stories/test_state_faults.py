@@ -202,6 +202,13 @@ def test_agent_that_is_cut_off_during_a_preemption_does_not_depose_the_head():
     assert resumes(replace(DDP, spares=1), *strikes, seed=1102847) == [2, 8]
 
 
+def test_next_job_resumes_from_a_checkpoint_that_only_the_event_log_has():
+    """The head's node is lost before it has listed the checkpoint of step 2, and the job ends before a failover."""
+    script = replace(DDP, nodes=1, ranks_per_node=2, spares=1, step_seconds=0.1, save_every=2, is_gloo=False)
+    strikes = Strike("kill node", "has made update 4", host="node0"), Strike("preempt", seconds=0.3)
+    assert resumes(script, *strikes, flush_seconds=0.3) == [2]
+
+
 def test_story_leaves_a_mapping_its_descriptor_although_many_files_are_open():
     """The mapping would close that number again, when a later story has reused it."""
     raise_open_file_limit(5000)

@@ -2,7 +2,7 @@
 
 - All restored pieces are of one instant.
 - After faults on one node, the loss is within the statement of protection at that time.
-- Whatever the log or `slurm-ft stop` calls saved is in storage.
+- Whatever the log or `slurm-ft stop` calls saved is in storage, and the next job finds it.
 - Only a fault destroys the last copy of a state, or the copy that would outlast the loss of a node.
 - A request to stop is not lost.
 - The network test blames only nodes whose link has been dead.
@@ -86,6 +86,7 @@ class Judge:
         self._attempt = 0
         self._restored = Mark(0, 0)
         self._saved_at_stop: list[int] = []  # the steps, if the attempt was stopped
+        self._promised = 0  # the step of the script's checkpoint that the last job has named at its end
         self._ranks: list[Process] = []  # those that have restored it
         self._steps: dict[str, int] = {}  # the last update of each rank of the attempt
         self._kept = Kept()  # what must not be dropped
@@ -113,6 +114,7 @@ class Judge:
         is_given_up = self._is_rightly_given_up()
         kept = 0 if is_given_up else self._kept.usable
         assert step >= kept, f"attempt {attempt} starts from step {step}, although step {kept} was complete"
+        assert step >= self._promised, f"attempt {attempt} starts from step {step}, not from the last checkpoint"
         if is_given_up:
             self._killed_resumes.clear()
         else:
@@ -333,7 +335,10 @@ class Judge:
         self._saved_at_stop += [each.data.get("step") for each in self._cluster.events(Kind.SAVE_ENDED, complete=True)]
         for line in results.stop_lines(ledger_of(self._cluster.paths)):
             for step in re.findall(r"\(training step (\d+)\)", line):
-                self._check_stored(int(step), line)
+                if line.startswith("last checkpoint"):  # the next job may have to list it in saved.json first
+                    self._promised = int(step)
+                else:
+                    self._check_stored(int(step), line)
 
 
 def _interval(statement: Event | None) -> float | None:

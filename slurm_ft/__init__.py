@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from slurm_ft.util.lazy import lazy_names
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "Actor",

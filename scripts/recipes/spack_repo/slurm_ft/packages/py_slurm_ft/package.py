@@ -10,11 +10,11 @@ class PySlurmFt(PythonPackage):
     """Fault-tolerant PyTorch training inside one Slurm allocation."""
 
     # slurm-ft has no public address. Override either of these with `package_attributes` in packages.yaml.
-    url = f"file://{os.getcwd()}/slurm-ft-0.5.0.tar.gz"
+    url = f"file://{os.getcwd()}/slurm-ft-0.6.0.tar.gz"
     git = f"file://{CLONE}"
 
     version("main", branch="main")
-    version("0.5.0")  # the archive contains this file, so this file cannot have its checksum
+    version("0.6.0")  # the archive contains this file, so this file cannot have its checksum
 
     variant("native", default=True, description="Build the native libraries")
     variant("monitoring", default=True, description="Support top, report --plot and metrics --serve")

@@ -24,6 +24,8 @@ COMMUNICATION = re.compile(
 """The errors of a collective or a state transfer, as opposed to a decision not to commit."""
 DONOR_REFUSAL = re.compile(r"^(PeerRefused|HTTPError)")
 """The errors of a receiver whose donor has no state for it, with slurm-ft's transport and with torchft's."""
+UNSAFE_VALUE = "UnsafeValue:"
+"""The error of a receiver that does not load a type in its donor's state. The script's own names follow."""
 LOCAL = re.compile(
     r"port error|catastrophic|device fatal|network is down|no (such )?device|ibv_\w+ failed|ncclSystemError",
     re.IGNORECASE,
@@ -47,6 +49,8 @@ def is_own(error: str) -> bool:
     """Returns whether an error has arisen in the rank itself: in the script, in torch or on its GPU."""
     if not error or error.startswith(StepRejected.__name__):
         return False
+    if error.startswith(UNSAFE_VALUE):
+        return True
     is_between_replicas = any(pattern.search(error) for pattern in (ABORT_NOTICE, COMMUNICATION, DONOR_REFUSAL))
     return not is_between_replicas
 

@@ -1,10 +1,11 @@
-"""Encodes a state as JSON, in a way that cannot make the reader run code.
+"""Encodes a state as JSON, in a way that lets no stranger make the reader run code.
 
 What JSON lacks is a tagged node, `{"~": kind, ...}`. There are two ways to store tensors:
 
 - `encode` and `decode` make a *record*: small values, with their tensors inline.
 - `flatten` and `unflatten` make a *skeleton*, which refers to tensors by index, so that they travel without a copy.
-  It stores values of other types with torch.save, and loads them with `weights_only`.
+  It stores values of other types with torch.save, and signs them. The reader loads them with `weights_only`, unless it
+  trusts the run's signature.
 
 A stored snapshot has a record, so later releases must decode it. A skeleton stays within one job.
 """
@@ -22,6 +23,7 @@ from typing import Any
 
 import torch
 
+from slurm_ft.train import signing
 from slurm_ft.train.patches.torch_internals import dtensor_spec
 from slurm_ft.train.state.chunks import on_gpu, request_huge_pages
 from slurm_ft.train.state.dtensor import DTensor
@@ -31,6 +33,8 @@ TAG = "~"
 CONSTANT = b'{"~":"constant"}'
 """Holds the place of a `Constant` while a record is encoded. No other value gives this text."""
 SCALARS = (bool, int, float, str, type(None))
+SAVED_VALUE = "a value of a state"
+"""The name under which a skeleton's pickles are signed."""
 Node = dict[str, Any]
 Skeleton = Any
 """Any JSON value."""
@@ -38,6 +42,10 @@ Skeleton = Any
 
 class UnsupportedValue(ValueError):
     """A value has a type that a record cannot store."""
+
+
+class UnsafeValue(TransportError):
+    """A skeleton has a type that the reader does not load. core/vote_errors.py knows it by name as no network fault."""
 
 
 def dtype_of(name: str) -> torch.dtype:
@@ -182,16 +190,27 @@ def serialize(value: Any) -> str:
     return base64.b64encode(buffer.getvalue()).decode()
 
 
-def deserialize(text: str, path: str, trusted: bool = False) -> Any:
-    """Reverses `serialize`. Unless `trusted`, raises TransportError for a class that could run code."""
+def deserialize(text: str, path: str) -> Any:
+    """Reverses `serialize`. Raises UnsafeValue for a class that could run code."""
     try:
-        return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=not trusted)
+        return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True)
     except Exception as error:
         found = re.search(r"WeightsUnpickler error: (.*?)(?:\. Please|$)", str(error), re.MULTILINE)
-        raise TransportError(
+        raise UnsafeValue(
             f"the value at {path} has a type that is unsafe to load from a peer ({found[1] if found else error}); "
             "if you trust its class, allow it with torch.serialization.add_safe_globals"
         ) from None
+
+
+def _to_saved(value: Any) -> Node:
+    text = serialize(value)
+    return {TAG: "saved", "v": text, "signature": signing.signature_of(SAVED_VALUE, text.encode()).hex()}
+
+
+def _from_signed(node: Node) -> Any:
+    """Loads a value of any type. Raises NotSigned: a connection proves the key only in its handshake."""
+    signing.require(SAVED_VALUE, node["v"].encode(), bytes.fromhex(node["signature"]))
+    return torch.load(io.BytesIO(base64.b64decode(node["v"])), weights_only=False)
 
 
 def _is_plain(value: Any) -> bool:
@@ -237,7 +256,7 @@ def flatten(state: Any, omit: Iterable[torch.Tensor] = ()) -> tuple[Skeleton, li
             return {TAG: "shard", **reference(shard), "spec": serialize_spec(dtensor_spec(value))}
         if _is_plain(value):
             return {TAG: "tensor", **reference(value)}
-        return {TAG: "saved", "v": serialize(value)}
+        return _to_saved(value)
 
     with torch.no_grad():
         return _to_json(state, "state", convert), tensors
@@ -247,7 +266,7 @@ def unflatten(skeleton: Skeleton, own: Any = None, trusted: bool = False) -> tup
     """Returns the state for a skeleton, and its tensors, which the caller must still fill.
 
     Tensors of the receiver's state `own` are reused where path, shape and dtype match. Raises TransportError if the
-    skeleton is malformed or has a value that is unsafe to load. With `trusted`, any pickled value is loaded.
+    skeleton is malformed or has a value that is unsafe to load. With `trusted`, any signed value is loaded.
     """
     tensors: dict[int, torch.Tensor] = {}
 
@@ -266,8 +285,10 @@ def unflatten(skeleton: Skeleton, own: Any = None, trusted: bool = False) -> tup
                 return DTensor(allocate(node, existing.to_local()), dtensor_spec(existing), requires_grad=False)
             case "shard":
                 return DTensor(allocate(node, None), deserialize(node["spec"], path), requires_grad=False)
+            case "saved" if trusted:
+                return _from_signed(node)
             case "saved":
-                return deserialize(node["v"], path, trusted)
+                return deserialize(node["v"], path)
         raise TransportError(f"the peer's state has an unknown node type at {path}")
 
     try:

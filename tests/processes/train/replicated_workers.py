@@ -221,6 +221,39 @@ def own_learning_rate() -> None:
     optimizer.step()
 
 
+def foreign_types(dies_at: int = 0) -> None:
+    """Trains with a learning rate from NumPy, and with a state that `weights_only` refuses."""
+    import collections
+
+    import numpy
+
+    class Window:
+        def __init__(self):
+            self.steps = collections.deque(maxlen=20)
+
+        def state_dict(self):
+            return {"steps": self.steps}
+
+        def load_state_dict(self, state):
+            self.steps = state["steps"]
+
+    net, optimizer = linear()
+    window = optimizer.extra["window"] = Window()
+    rates = numpy.linspace(0.1, 0.01, 12)
+    if dies_at:
+        die_in_reduction(optimizer.manager, dies_at)
+    while (step := optimizer.current_step()) < 12:
+        optimizer.manager._min_replica_size = REPLICAS if step >= 8 else 1
+        optimizer.param_groups[0]["lr"] = rates[step]
+        if step not in window.steps:
+            window.steps.append(step)
+        optimizer.zero_grad()
+        net.weight.sum().backward()
+        optimizer.step()
+    assert list(window.steps) == list(range(12))
+    send("trained", digest=digest(weights(net)), apart=0.0, heals=optimizer.manager.heals)
+
+
 def misuse(folder: Any) -> None:
     import pytest
     import torch

@@ -84,3 +84,12 @@ def test_different_learning_rates_are_an_error(start_run):
     ranks = [run.start(workers.own_learning_rate, replica=replica)[0] for replica in range(2)]
     assert run.join(ranks[1:]) == [1]
     assert 'register the scheduler with `optimizer.extra["schedule"]' in run.log(1)
+
+
+def test_heal_carries_values_of_any_type(start_run):
+    run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
+    survivor = run.start(workers.foreign_types, replica=0)
+    (victim,) = run.start(workers.foreign_types, 3, replica=1)
+    victim.join()
+    reports = trained(run, survivor + run.start(workers.foreign_types, replica=1))
+    assert len({event["digest"] for event in reports}) == 1, reports

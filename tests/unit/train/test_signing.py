@@ -3,6 +3,7 @@
 import ast
 import pickle
 import re
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
@@ -14,12 +15,15 @@ import torch.distributed.checkpoint as dcp
 
 import slurm_ft
 from slurm_ft import env
+from slurm_ft.core import vote_errors
 from slurm_ft.train import signing
 from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter
 from slurm_ft.train.replicas import collectives
 from slurm_ft.train.single_replica.jit import exchange, requests
+from slurm_ft.train.state import codec
+from slurm_ft.wire.peer_stream import TransportError
 
 CPU = torch.device("cpu")
 PACKAGE = Path(slurm_ft.__file__).parent
@@ -68,7 +72,7 @@ REVIEWED = {
     "train/single_replica/jit/exchange.py": (1, SIGNED),
     "train/runtime/flight_records.py": (1, OWN),
     "train/runtime/communication/step_agreement.py": (2, NO_PICKLE),
-    "train/state/codec.py": (1, UTILITY),
+    "train/state/codec.py": (2, UTILITY),
     "train/state/data_position.py": (1, KEPT),
     "train/state/module_state.py": (3, KEPT),
     "train/single_replica/state/rank_state.py": (5, KEPT),
@@ -151,6 +155,21 @@ def test_signature_covers_the_name_and_the_data(use_key):
     for name, value in [("other", signed), ("name", signed + b"."), ("name", b"data"), ("name", b"")]:
         with pytest.raises(signing.NotSigned):
             signing.verify(name, value)
+
+
+def test_heal_loads_any_type_only_with_a_signature(use_key):
+    skeleton, _ = codec.flatten({"network": deque([1])})
+    assert codec.unflatten(skeleton, trusted=True)[0] == {"network": deque([1])}
+    use_key("other")
+    with pytest.raises(signing.NotSigned):
+        codec.unflatten(skeleton, trusted=True)
+
+
+def test_type_that_a_transport_refuses_is_no_network_fault():
+    skeleton, _ = codec.flatten({"network": deque([1])})
+    with pytest.raises(TransportError) as refusal:
+        codec.unflatten(skeleton)
+    assert vote_errors.is_own(f"{refusal.typename}: {refusal.value}")
 
 
 def test_secret_that_is_not_private_warns_once(use_key, tmp_path, capsys):

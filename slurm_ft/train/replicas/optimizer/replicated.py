@@ -385,6 +385,8 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
     limit = timedelta(seconds=timeouts.get("timeout", 60.0))
     group_limit = timedelta(seconds=timeouts.get("process_group", 60.0))
     info = RankInfo.from_environ(environ)
+    transport = PeerTransport[Any](limit, host=state_address(environ))
+    transport.trusted = True  # a script's state may have any type, such as a learning rate from NumPy
     return Manager(
         pg=GROUPS[device](timeout=group_limit),
         min_replica_size=info.min_replicas,
@@ -393,5 +395,5 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
         init_sync=False,  # see SyncStep._adopt_initial_weights
         hostname=own_address(environ),
         replica_id=f"replica_{info.replica}",
-        checkpoint_transport=PeerTransport(limit, host=state_address(environ)),
+        checkpoint_transport=transport,
     )

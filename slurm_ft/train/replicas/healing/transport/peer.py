@@ -97,7 +97,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         cards: The names of the network cards that the last transfer has chosen and used.
         local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
         has_local_state: Whether this rank already has the local tensors, so that a heal leaves them out.
-        trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
+        trusted: Whether to load any pickled value that is signed with the run's key, rather than safe types only.
         pickles_state: Whether heals send a pickled copy of the state, like torchft's transport. Nothing is then
             read or written in place.
         before_receive: A function that the next `recv_checkpoint` calls first.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -29,14 +30,24 @@ def test_python_replicas_without_a_lighthouse_get_a_warning(
 ) -> None:
     assert lighthouse.missing_warning(command, replicas, {}) == ""
     monkeypatch.setattr(lighthouse, "extension_path", lambda: None)
-    assert ("pip install --no-deps torchft" in lighthouse.missing_warning(command, replicas, {})) is warns
+    assert ("pip install " in lighthouse.missing_warning(command, replicas, {})) is warns
     assert lighthouse.missing_warning(command, replicas, {"TORCHFT_LIGHTHOUSE": "http://theirs:1"}) == ""
+
+
+@pytest.mark.parametrize("has_torch", [False, True])
+def test_hint_installs_torchfts_dependencies_only_beside_torch(monkeypatch, has_torch):
+    monkeypatch.setattr(lighthouse, "extension_path", lambda: None)
+    if not has_torch:
+        monkeypatch.setitem(sys.modules, "torch", None)
+    warning = lighthouse.missing_warning(("python", "train.py"), 2, {})
+    assert ("opentelemetry" in warning) is has_torch
+    assert ("--no-deps" in warning) is not has_torch
 
 
 def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     assert lighthouse.extension_path() is not None
     monkeypatch.setattr("sys.path", [str(tmp_path)])
-    monkeypatch.delitem(__import__("sys").modules, "torchft", raising=False)
+    monkeypatch.delitem(sys.modules, "torchft", raising=False)
     assert lighthouse.extension_path() is None
 
 

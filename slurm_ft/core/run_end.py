@@ -173,6 +173,8 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         if missing := results.why_missing(state):
             code = state.stop_code if state.stop else EXIT_FAILED
             return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
+        if _has_stop_interrupted_first(state):  # the next job lets it write its files, as after plain Slurm's TIMEOUT
+            return EndRun(state.stop_code, f"{state.stop}; {FIRST_UNFINISHED}", state.stop_reason)
         if state.uses_torchft or len(done) == len(state.replicas):
             return EndRun(EXIT_DONE, _describe_finished(state, done))
     all_refused = all(replica.refusal for replica in state.replicas)  # then a requeued job would have nothing to do
@@ -286,6 +288,13 @@ def _describe_finished(state: RunState, done: list[Replica]) -> str:
     if _may_lack_files_of_first(state):
         why += f"; {FIRST_UNFINISHED}"
     return why
+
+
+def _has_stop_interrupted_first(state: RunState) -> bool:
+    """Returns whether a stop has ended replica 0, which may have been writing its own files after the training."""
+    first = state.replicas[0]
+    was_stopped = bool(state.stop) and first.state is State.STOPPED and first.why == state.stop
+    return was_stopped and _may_lack_files_of_first(state)
 
 
 def _may_lack_files_of_first(state: RunState) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from math import ceil
 from typing import NamedTuple
 
-from slurm_ft.core.spec import Policy
+from slurm_ft.core.spec import Lighthouse, Policy
 from slurm_ft.core.timeout_settings import SETTINGS
 
 HANG_AFTER = 300.0
@@ -107,9 +107,21 @@ def max_join_timeout(policy: Policy) -> float:
     return MAX_JOIN_FRACTION * (policy.quorum_timeout or default)
 
 
+def min_join_timeout(policy: Policy) -> float:
+    """Returns the join timeout of a run with short steps. The default yields to a short `--timeout quorum`."""
+    seconds = policy.lighthouse.join_timeout_ms / 1000
+    is_default = policy.lighthouse.join_timeout_ms == Lighthouse.join_timeout_ms
+    return min(seconds, max_join_timeout(policy)) if is_default else seconds
+
+
 def rank_timeouts(policy: Policy) -> dict[str, float]:
-    """Returns all timeouts that ranks apply. `collective` is 0 unless it overrides the program's own value."""
+    """Returns all timeouts that ranks apply. `collective` is 0 unless it overrides the program's own value.
+
+    `min_quorum` raises a program's own quorum timeout, with which a late peer would make the healthy replicas fail.
+    """
+    join = min(min_join_timeout(policy), max_join_timeout(policy))
     return torchft_defaults(policy) | {
+        "min_quorum": join / MAX_JOIN_FRACTION,
         "collective": policy.collective_timeout,
         "transfer": policy.transfer_timeout,
         "keeper": policy.keeper_timeout,
@@ -159,7 +171,7 @@ def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: 
     with_orphan = in_a_job and not _longest_pause(policy)  # a paused run has a controller, so nobody is orphaned
     timeouts = [
         Timeout("heartbeat", server.heartbeat_timeout_ms / 1000),
-        Timeout("join", server.join_timeout_ms / 1000),
+        Timeout("join", min_join_timeout(policy)),
         Timeout("connect", torchft["connect_timeout"]),
         Timeout("collective", torchft["process_group"]),
         Timeout("manager", torchft["timeout"]),

@@ -308,6 +308,7 @@ def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result
 
 def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, last_port: int) -> list[str]:
     options = spec.policy.lighthouse
+    min_timeout_ms = round(1000 * timeouts.min_join_timeout(spec.policy))
     max_timeout_ms = round(1000 * timeouts.max_join_timeout(spec.policy))
     address = f"[{location.address}]" if ":" in location.address else location.address
     return [
@@ -319,7 +320,7 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, las
         f"--address-file={paths.lighthouse}",
         f"--events={paths.events}",
         f"--min-replicas={spec.policy.min_replicas}",
-        f"--join-timeout-ms={options.join_timeout_ms}",
+        f"--join-timeout-ms={min_timeout_ms}",
         f"--most-join-timeout-ms={max_timeout_ms}",
         f"--quorum-tick-ms={options.quorum_tick_ms}",
         f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",

@@ -209,13 +209,16 @@ def _is_or_wraps(group: Any, class_name: str) -> bool:
 
 
 class _SurvivorClient(ClientProxy):
-    """Passes each quorum to a WatchedManager before the Manager sees it."""
+    """Passes each quorum to a WatchedManager before the Manager sees it. A request waits at least `min_timeout`."""
 
-    def __init__(self, client: Any, watched: WatchedManager) -> None:
+    def __init__(self, client: Any, watched: WatchedManager, min_timeout: timedelta) -> None:
         super().__init__(client)
         self._watched = watched
+        self._min_timeout = min_timeout
 
     def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
+        if "timeout" in kwargs:
+            kwargs["timeout"] = max(kwargs["timeout"], self._min_timeout)
         self._watched.requested_at = time.monotonic()
         try:
             quorum = super().request_quorum(*args, **kwargs)
@@ -326,17 +329,18 @@ def install(module: Any, timeouts: Mapping[str, float], report: Send) -> None:
         unset = [name for name, variable in TIMEOUT_VARIABLES.items() if variable not in os.environ]
         return {name: timedelta(seconds=timeouts[name]) for name in unset if name in timeouts}
 
-    torchft_patches.hook_manager_init(module, arguments, lambda manager: _watch(manager, report))
+    min_quorum = timedelta(seconds=timeouts.get("min_quorum", 0.0))
+    torchft_patches.hook_manager_init(module, arguments, lambda manager: _watch(manager, report, min_quorum))
     threading.Thread(target=_report_changes, args=(report,), name="slurm-ft quorums", daemon=True).start()
 
 
-def _watch(manager: Any, report: Send) -> None:
+def _watch(manager: Any, report: Send, min_quorum: timedelta) -> None:
     """Starts to track a new Manager's quorums and connections, and reports the Manager to the agent."""
     global _is_member
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)
     torchft_patches.wrap_configure(view.process_group, watched.configure)
-    view.client = _SurvivorClient(view.client, watched)
+    view.client = _SurvivorClient(view.client, watched, min_quorum)
     _managers[manager] = watched
     _is_member = True
     managers.add(manager)

@@ -11,7 +11,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.timeout_settings import SETTINGS
-from slurm_ft.core.timeouts import rank_timeouts
+from slurm_ft.core.timeouts import min_join_timeout, rank_timeouts
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.ledger import Ledger
 from tests.support.histories import T0, History
@@ -35,6 +35,12 @@ def test_every_timeout_can_be_set(cluster):
     for setting in SETTINGS.values():
         assert attrgetter(setting.field)(policy) == (420_000 if setting.field.endswith("_ms") else 420)
     assert set(rank_timeouts(policy).values()) == {420}
+
+
+def test_default_join_timeout_yields_to_a_short_quorum_timeout():
+    policy = policy_of("--timeout=quorum=10s")
+    assert min_join_timeout(policy) == 8
+    assert rank_timeouts(policy)["min_quorum"] == 10
 
 
 def test_defaults():

@@ -12,9 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.timeouts import rank_timeouts
 from slurm_ft.train import notices
 from slurm_ft.train.replicas import quorum_store, survivors
 from slurm_ft.train.runtime.communication.connections import shut_down
@@ -268,6 +271,16 @@ def test_explicit_timeouts_override_defaults(make, peer, monkeypatch) -> None:
     assert manager._timeout == timedelta(seconds=5)
     assert manager._connect_timeout == timedelta(seconds=6)
     assert manager._quorum_timeout == timedelta(seconds=60)
+
+
+@pytest.mark.parametrize(("own", "effective"), [(20, 27.5), (60, 60)])
+def test_quorum_request_outlasts_the_wait_for_a_late_peer(peer, monkeypatch, own, effective):
+    monkeypatch.setattr(survivors, "_managers", weakref.WeakKeyDictionary())
+    result = mock.Mock(return_value=SimpleNamespace(replica_ids=[], quorum_id=1))
+    module = SimpleNamespace(Manager=type("Manager", (Manager,), {"_result": result}))
+    survivors.install(module, rank_timeouts(Policy()), mock.Mock())
+    module.Manager(ProcessGroupGloo(peer))._client._quorum(timeout=timedelta(seconds=own))
+    result.assert_called_once_with(timeout=timedelta(seconds=effective))
 
 
 def test_unsupported_manager_warns_once_and_works(make, monkeypatch, capsys) -> None:

@@ -21,7 +21,7 @@ from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
-from slurm_ft.train.world.results import are_unchanged, describe_files
+from slurm_ft.train.world.results import are_unchanged, describe_files, record_variables
 from slurm_ft.util.storage import NO_ROOM, retry
 
 PREVIOUS_JOB_TIMEOUT = 600.0
@@ -89,6 +89,7 @@ def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, e
     has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself
     follows_failure = has_lost_head or ending.reason is Reason.NODES_LOST
     begin_submission(paths, job_id, continued, spec, files, follows_failure, lambda: are_unchanged(paths.pinned))
+    record_variables(paths.pinned)
 
 
 def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:

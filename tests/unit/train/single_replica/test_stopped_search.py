@@ -55,6 +55,20 @@ def test_other_input_is_an_edit(run, monkeypatch, change):
     assert resumes(run)
 
 
+@pytest.mark.parametrize(
+    ("text", "is_edit"),
+    [('LR = os.environ["APP_LR"]', True), ("lr: ${oc.env:APP_LR,0.1}", True), ("LR = 0.1", False)],
+)
+def test_variable_is_an_edit_if_any_pinned_file_names_it(run, monkeypatch, text, is_edit):
+    settings = run.script.with_name("settings.py")
+    settings.write_text(text)
+    pin(run, settings)
+    interrupt_first_trial(run)
+    monkeypatch.setenv("APP_LR", "0.001")
+    run.submit(after=143)
+    assert resumes(run) is is_edit
+
+
 def test_edit_is_assumed_if_no_file_was_pinned(run):
     run.train(lr=0.1, finishes=False)
     run.submit(after=143)

@@ -30,6 +30,11 @@ def default_timeout() -> timedelta:
     return timedelta(minutes=30)
 
 
+def has_captured_cuda_graph() -> bool:
+    """Returns whether this process has used `torch.cuda.graph` without a stream of its own."""
+    return getattr(sys.modules["torch"].cuda.graph, "default_capture_stream", None) is not None
+
+
 def dtensor_shard(dtensor: Any) -> Any:
     """Returns the tensor object inside a DTensor. `to_local()` may return a new view of it."""
     return dtensor._local_tensor

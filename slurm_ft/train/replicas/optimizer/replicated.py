@@ -35,6 +35,7 @@ from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
+from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
 from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
@@ -98,6 +99,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         kind = PlainStep if isinstance(chosen, LoneManager) else SyncStep
         self.sync: Step = kind(chosen, state, MissedEnd(chosen, self._checkpoints.load))
         self.sync.script_restores_data = restores_data
+        self._graph_guard = GraphGuard()
         self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
@@ -180,6 +182,10 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
                 "the forward and backward pass inside `for batch in loader`, and call optimizer.step() after that loop"
             )
 
+    def _parameters(self) -> Iterator[torch.Tensor]:
+        for group in self.param_groups:
+            yield from group["params"]
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Resets the gradients, like `torch.optim.Optimizer.zero_grad`."""
         self._check_outside_loader("zero_grad")
@@ -206,6 +212,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         committed = self.sync.phase is StepPhase.COMMITTED
         if self.sync.applies:
             self.sync.check_averaged()
+            may_discard_gradients = isinstance(self.sync, SyncStep) or self.sync.global_batch
+            if may_discard_gradients:
+                self._graph_guard.before_update(self._parameters())
             self.optim.step()
         self.sync.finish()
         return committed

@@ -221,6 +221,17 @@ def own_learning_rate() -> None:
     optimizer.step()
 
 
+def unused_nan() -> None:
+    import torch
+
+    net, optimizer = linear()
+    torch.nn.init.ones_(net.weight)
+    torch.nn.init.constant_(net.bias, float("nan"))
+    net.weight.sum().backward()
+    assert optimizer.step()
+    assert net.weight.item() < 1
+
+
 def foreign_types(dies_at: int = 0) -> None:
     """Trains with a learning rate from NumPy, and with a state that `weights_only` refuses."""
     import collections

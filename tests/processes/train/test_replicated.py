@@ -93,3 +93,18 @@ def test_heal_carries_values_of_any_type(start_run):
     victim.join()
     reports = trained(run, survivor + run.start(workers.foreign_types, replica=1))
     assert len({event["digest"] for event in reports}) == 1, reports
+
+
+@pytest.mark.parametrize(("seed", "warns"), [(0, False), (1, True)])
+def test_late_replica_0_warns_if_it_had_other_initial_weights(start_run, seed, warns):
+    run = start_run(2)
+    work = (workers.train, "ddp", 12, (seed, 0), 0, 4)
+    early = run.start(*work, replica=1)
+    run.agent.wait(lambda event: event["type"] == "commit")
+    assert run.join(early + run.start(*work, replica=0)) == [0, 0]
+    assert ("load them in every replica" in run.log(0)) is warns
+
+
+def test_nan_in_an_unused_initial_weight_does_not_block_the_first_step(start_run):
+    run = start_run(2, min_replicas=2)
+    assert run.join([run.start(workers.unused_nan, replica=replica)[0] for replica in range(2)]) == [0, 0]

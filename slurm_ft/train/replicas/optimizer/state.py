@@ -218,7 +218,13 @@ class ReplicatedState(TrainingState):
 
     def digest(self) -> int:
         """Returns a checksum of the parameters and `extra`. It waits for the device."""
-        values = list(leaves([self.optimized(), self.extra_state()]))
+        return self._digest_of(list(leaves([self.optimized(), self.extra_state()])))
+
+    def parameter_digest(self) -> int:
+        """Returns a checksum of all parameters, including the frozen ones. It waits for the device."""
+        return self._digest_of(list(self.parameters(self.model).values()))
+
+    def _digest_of(self, values: list[Any]) -> int:
         tensors = [local_shard(value) for value in values if torch.is_tensor(value)]
         sums = [checksum(tensor).to(self._device) for tensor in tensors if _has_checksum(tensor)]
         scalars = [value for value in values if isinstance(value, SCALARS)]

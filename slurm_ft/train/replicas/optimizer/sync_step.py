@@ -32,6 +32,7 @@ from slurm_ft.train.replicas.optimizer.data_reports import DataReports
 from slurm_ft.train.replicas.optimizer.early_reduction import EarlyReduction
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust
+from slurm_ft.train.replicas.optimizer.initial_weights import InitialWeights
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.rows import NOT_UP_TO_DATE, Row, check_learning_rate, split_by_trust
@@ -43,6 +44,7 @@ from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
 KEY = "replicated"
+INITIAL_KEY = "initial_weights"
 
 
 @dataclass(frozen=True)
@@ -74,11 +76,13 @@ class SyncStep(Step):
         self._nonfinite_steps = blame.NonFiniteRecord()
         self._writers = WriterOrder(manager, self.failed_writes)
         self._data_reports = DataReports()
+        self._initial = InitialWeights(state)
 
         manager.computes_before_quorum = True
         manager.checks_gradients = False
         manager.announce_handover()
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
+        manager.register_state_dict_fn(INITIAL_KEY, self._initial.load_from_peer, self._initial.for_peer)
         # Connections that open while a quorum's process group forms count as its own, and its abort would close them.
         replica().barrier()
         if manager.joining:
@@ -160,6 +164,7 @@ class SyncStep(Step):
                 self.state.reserve(self.preview.moments)
             self.preview = None
         self.state.roll_back()
+        self._initial.before_quorum(self.manager.current_step())
         self.manager.start_quorum()
 
     def _is_steady(self) -> bool:
@@ -205,10 +210,10 @@ class SyncStep(Step):
         self._load_pending_state()
         self._early.examine_model()
         healed, jumped = self._agree_on_heal()
-        starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1
         replaced = False
-        if starts_with_peers:
-            replaced = self._adopt_initial_weights()
+        if not self.manager.last_quorum.max_step:
+            replaced = self.member[1] > 1 and self._adopt_initial_weights()
+            self._initial.on_training_start()
         self.jumped |= jumped
         if jumped or replaced:  # an EMA may have copied the replaced weights
             self._heals.require_comparison()
@@ -245,7 +250,7 @@ class SyncStep(Step):
         source = self.manager.participating_rank() == 0
         copies = self.broadcast(list(own.values()), source)
         first = dict(zip(own, copies, strict=True))
-        same = all(torch.equal(own[name], first[name]) for name in self.state.parameters(self.state.model))
+        same = all(_are_equal(own[name], first[name]) for name in self.state.parameters(self.state.model))
         if self.failed_in_any_rank():
             return False
         self.state.load_weights([first])
@@ -463,3 +468,11 @@ class SyncStep(Step):
         super().finish()
         self._shown_step = None
         self.expect_backward(last=not self.global_batch)
+
+
+def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """Like `torch.equal`, but NaN equals NaN. Otherwise every quorum would replace the weights again."""
+    if torch.equal(first, second):
+        return True
+    are_both_nan = first.isnan() & second.isnan()
+    return bool((are_both_nan | (first == second)).all())

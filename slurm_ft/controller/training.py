@@ -53,7 +53,8 @@ class TrainingTracker:
         # Training step 0 only announces a phase, and is not progress.
         if not self._is_current(replica, message["attempt"]) or not message.get("step"):
             return
-        self._check_resumed(replica, message["step"])
+        if not self.uses_torchft(replica):  # it may report a step of its own before it heals, so its commit is checked
+            self._check_resumed(replica, message["step"])
         if message["step"] != self.progress.of(replica).step:
             self._hangs.moved(replica, now)
         self.progress.progress(replica, message, self._clock() - message.get("age", 0.0))

@@ -416,5 +416,7 @@ def _spare_advice(state: StateDescription, setup: Setup) -> str | None:
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
     if setup.spares or trains_on:
         return None
-    remedy = "no spare node is left" if setup.requested_spares else "if that wait is worth a node, add --spares 1"
+    remedy = "add --spares 1 if a wait in the queue costs more than an idle node"
+    if setup.requested_spares:
+        remedy = "no spare node is left"
     return f"without a spare node, training that loses a node can only continue in another job ({remedy})"

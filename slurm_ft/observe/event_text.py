@@ -238,6 +238,8 @@ def describe_save(data: Data, names_writer: bool = True) -> str:
     """Describes the result of a request for a checkpoint."""
     if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
         return "the program does not write checkpoints on request"
+    if data.get("unconfirmed"):
+        return f"slurm-ft cannot tell whether the program has saved: {data.get('why', NO_REASON)}"
     if not data.get("complete"):
         return f"the program wrote no checkpoint of its own: {data.get('why', NO_REASON)}"
     message = f"training step {data.get('step', '?')} saved"

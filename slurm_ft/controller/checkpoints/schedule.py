@@ -19,6 +19,8 @@ from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
 from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import Command, PeriodicSave
 
+FIRST_POLL_TIMEOUT = 120.0
+"""A torchft script may evaluate after its first commit, before it first calls `save_requested`."""
 RETRY_INTERVAL = 10.0
 """Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
 
@@ -118,8 +120,9 @@ class Schedule:
             if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
                 self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
             return
+        patience = FIRST_POLL_TIMEOUT if state.uses_torchft else min(RETRY_INTERVAL, max(2.0, interval.seconds))
         timeouts = {
-            State.TRAINING: min(RETRY_INTERVAL, max(2.0, interval.seconds)),
+            State.TRAINING: patience,
             State.RUNNING: ASSUME_PROGRESS_AFTER,
         }
         late = [replica for replica in state.replicas if now - replica.since > timeouts.get(replica.state, math.inf)]

@@ -46,6 +46,9 @@ COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
 """The packets that show that their process is the rank (attachment.py). So does any packet with a step."""
 
+announced_pauses = 0
+"""How many evaluations and checkpoints this rank has begun."""
+
 
 def _to_scalar(value: Any) -> Any:
     """Converts a torch or numpy scalar to a Python number, and anything else to a string."""
@@ -236,8 +239,10 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
         step: With `healed`, the step of that state.
         donor: With `healed`, the torchft replica ID of the peer that sent it.
     """
-    global _phase
+    global _phase, announced_pauses
     _phase = phase
+    if phase in ("eval", "checkpoint"):
+        announced_pauses += 1
     send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 

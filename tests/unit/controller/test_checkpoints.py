@@ -193,6 +193,16 @@ def test_new_controller_warns_of_a_missing_saver_only_after_a_heartbeat():
     assert note.startswith("--save-every has no effect")
 
 
+@pytest.mark.parametrize(("seconds", "warns"), [(60, False), (130, True)])
+def test_torchft_script_may_evaluate_before_its_first_poll(seconds, warns):
+    notes = []
+    cluster = Cluster(save_every="50", note=notes.append)
+    cluster.collector.heartbeat(0, 0, {"attempt": 1})
+    state = replace(cluster.state, uses_torchft=True)
+    cluster.schedule.tick(state, cluster.collector.defaults, state.replicas[0].since + seconds)
+    assert bool(notes) is warns
+
+
 def test_periodic_request_neither_hides_a_stop_nor_causes_a_second_checkpoint():
     saver = Saver(0, 1)
     saver.receive_request({"id": "stop"})

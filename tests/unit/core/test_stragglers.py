@@ -26,6 +26,7 @@ from slurm_ft.core.stragglers import NETWORK, WORK, Links, SampleWindow, Slowdow
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.observe import report, status
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.train.runtime import progress as rank_progress
 from slurm_ft.train.runtime.monitors import utilization
 from tests.support.histories import T0, History
 
@@ -260,6 +261,22 @@ def test_meter_reports_shares_and_resets_after_an_irregular_vote(monkeypatch: py
         meter.on_vote(work)
         meter.on_optimizer_step()
     assert reported == [{"work": 0.5, "runs": 0.5, "links": {}}, {"work": 0.2, "runs": 0.5, "links": {}}]
+
+
+@pytest.mark.parametrize("phase", ["eval", "checkpoint"])
+def test_meter_discards_a_period_with_an_announced_pause(monkeypatch, phase):
+    reported = []
+    now = [100.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)
+    monkeypatch.setattr(rank_progress, "_phase", None)
+    meter = utilization.Meter(lambda kind, **fields: reported.append(fields["work"]))
+    meter.on_vote(0.1)
+    rank_progress.report_phase(phase)
+    for seconds, work in ((40.0, 40.0), (2.0, 0.5)):
+        now[0] += seconds
+        meter.on_vote(work)
+    assert reported == [0.25]
 
 
 def test_link_counters_show_delivered_bytes() -> None:

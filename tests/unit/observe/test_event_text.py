@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.event_lines import EventFormatter
-from slurm_ft.observe.event_text import describe_source
+from slurm_ft.observe.event_text import describe_save, describe_source
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from tests.support.histories import History, failed_run, healed_run, write_run
@@ -147,3 +147,8 @@ def test_lost_peer_does_not_hide_its_cause():
 def test_final_checkpoint_names_no_other_path_than_the_model(model, where):
     history = History(1).at(1, Kind.CHECKPOINT_ENDED, 0, step=9, final=True, complete=True, path="/save", model=model)
     assert messages(history.events)[-1] == f"final checkpoint of training step 9 written{where}"
+
+
+def test_save_on_a_signal_is_not_called_missing():
+    line = describe_save({"complete": False, "unconfirmed": True, "why": "the ranks received --save-signal"})
+    assert line.startswith("slurm-ft cannot tell whether the program has saved")

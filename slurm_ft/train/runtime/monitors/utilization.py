@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from slurm_ft.train.patches import observer
+from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.connections import map_tcp
 
 if TYPE_CHECKING:
@@ -96,6 +97,7 @@ class _Sample(NamedTuple):
     time: float
     runnable_seconds: float
     links: dict[str, Link]
+    pauses: int
 
 
 class Meter:
@@ -124,12 +126,13 @@ class Meter:
 
     def _start_period(self) -> None:
         cpu_start = time.thread_time()  # CPU time, so that other load on the node does not count
-        self._start = _Sample(time.monotonic(), runnable_seconds(), links())
+        self._start = _Sample(time.monotonic(), runnable_seconds(), links(), progress.announced_pauses)
         self._work = 0.0
         self._interval = max(REPORT_INTERVAL, (time.thread_time() - cpu_start) / MAX_OVERHEAD)
 
     def _report_if_due(self, seconds: dict[str, float]) -> None:
-        if self._start is None:
+        # An evaluation or a checkpoint in some ranks says nothing about the speed of their nodes.
+        if self._start is None or self._start.pauses != progress.announced_pauses:
             self._start_period()
             return
         before = self._start

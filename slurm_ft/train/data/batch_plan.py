@@ -97,6 +97,10 @@ class BatchPlan:
         """Returns the micro-batches that this replica computes if the quorum stays the same."""
         return range(self._member, self.count(), self._members)
 
+    def accumulates(self) -> bool:
+        """Returns whether a replica computes several micro-batches per step even if none is absent."""
+        return self.count() > self._replicas
+
     def forecast(self, numbers: Sequence[int]) -> Iterator[int]:
         """Yields the positions that this rank will load if the quorum stays the same, starting with `numbers`."""
         start = self.start()

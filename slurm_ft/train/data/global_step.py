@@ -14,6 +14,7 @@ from slurm_ft.train.data.micro_batches import MicroBatches, Order
 from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
+from slurm_ft.train.replicas.optimizer.cuda_graphs import copy_gradients
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.collectives import replica
@@ -121,6 +122,8 @@ class GlobalStep:
             is_last = number == numbers[-1]
             position = self._plan.start() + self._plan.offset(number)
             seed_all(self._examples.seed, "compute", position, device=sync.state.device())
+            if len(self._held) == 1 and not self._plan.accumulates():  # only a takeover has a second pass
+                copy_gradients(sync.state.optimized())
             sync.expect_backward(is_last)
             with sync.skipped_syncs.micro_batch(is_last):
                 yield batch

@@ -35,6 +35,10 @@ def has_captured_cuda_graph() -> bool:
     return getattr(sys.modules["torch"].cuda.graph, "default_capture_stream", None) is not None
 
 
+def is_view(tensor: Any) -> bool:
+    return tensor._base is not None
+
+
 def dtensor_shard(dtensor: Any) -> Any:
     """Returns the tensor object inside a DTensor. `to_local()` may return a new view of it."""
     return dtensor._local_tensor

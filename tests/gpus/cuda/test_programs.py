@@ -109,3 +109,21 @@ def test_replica_with_a_dead_link_moves_to_the_spare(rig, short_folder):
     assert [start.replica for start in job.events(Kind.RANKS_STARTED)[3:]] == [1]
     assert job.events(Kind.AGENT_JOINED, 1)[-1].data["host"] == "node4"
     assert "AssertionError" not in job.logs()
+
+
+GRAPHS = ("slurm-ft", "run", "--cluster=local", "--run-dir=run", "--replicas=2")
+
+
+def test_graphed_callable_takes_over_a_micro_batch(rig):
+    """The program compares its weights with plain PyTorch's."""
+    output = rig.call(
+        *GRAPHS, "--", "python", str(ROOT / "tests/gpus/cuda/programs/graphs.py"), "callables", base=environment()
+    )
+    assert "SIGKILL" in output and "not close" not in output, output
+
+
+@pytest.mark.parametrize("capture_at", ["0", "4"])
+def test_graph_of_the_whole_backward_pass_is_refused(rig, capture_at):
+    program = str(ROOT / "tests/gpus/cuda/programs/graphs.py")
+    output = rig.call(*GRAPHS, "--min-replicas=2", "--", "python", program, capture_at, base=environment(), code=93)
+    assert "replayed from a CUDA graph" in output, output

@@ -1,7 +1,7 @@
-"""Refuses a backward pass that is replayed from a CUDA graph.
+"""Guards the gradients against CUDA graphs, which write to the same memory in each replay.
 
-A replay writes to the gradients of its capture, and never assigns `.grad` again. A failed step, a heal and a
-GlobalBatchLoader all discard those gradients, so the model would stop learning without an error.
+A replay of a whole backward pass never assigns `.grad` again. A failed step, a heal and a GlobalBatchLoader all discard
+the gradients, so the model would stop learning without an error. Such a graph is refused.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import torch
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torch_internals import has_captured_cuda_graph
+from slurm_ft.train.patches.torch_internals import has_captured_cuda_graph, is_view
 
 MAX_STEPS = 3
 """How many steps in a row may go without autograd. A script may skip the backward pass of a bad batch."""
@@ -29,10 +29,7 @@ class GraphGuard:
         if not has_captured_cuda_graph():
             return
         if self._steps_without_autograd >= MAX_STEPS:
-            raise UsageError(
-                "ReplicatedOptimizer does not support a backward pass that is replayed from a CUDA graph",
-                "call backward() outside the graph, or use torch.cuda.make_graphed_callables",
-            )
+            raise _refusal()
         self._steps_without_autograd += 1
         for parameter in parameters:
             if parameter.requires_grad and parameter not in self._watched:
@@ -41,3 +38,28 @@ class GraphGuard:
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         self._steps_without_autograd = 0
+
+
+def check_not_capturing(parameter: torch.Tensor) -> None:
+    """Raises UsageError during a capture, which would record the all-reduce of a communicator that a failure frees."""
+    if parameter.is_cuda and torch.cuda.is_current_stream_capturing():
+        raise _refusal()
+
+
+def _refusal() -> UsageError:
+    return UsageError(
+        "ReplicatedOptimizer does not support a backward pass that is replayed from a CUDA graph",
+        "call backward() outside the graph",
+    )
+
+
+def copy_gradients(parameters: Iterable[torch.Tensor]) -> None:
+    """Gives each gradient memory of its own, so that another backward pass can add to it.
+
+    With `make_graphed_callables`, autograd adopts the graph's buffer as `.grad`, and the next replay overwrites it.
+    The gradients of FSDP and the views of DDP's buckets are copies already.
+    """
+    for parameter in parameters:
+        gradient = parameter.grad
+        if type(gradient) is torch.Tensor and not is_view(gradient):
+            parameter.grad = gradient.clone()

@@ -20,6 +20,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.foreach import copy_all, divide_all
 from slurm_ft.train.replicas.collectives import BUCKET_BYTES, buckets, checksum, flatten
 from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer.cuda_graphs import check_not_capturing
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.streams import SideStream
 from slurm_ft.train.state.finite import extremes
@@ -117,6 +118,8 @@ class GradientReducer:
             is_final = self._counts[parameter] == self._expected[parameter]
             if may_launch is None or not is_final:
                 return
+            if not self._ready:
+                check_not_capturing(parameter)
             self._ready[parameter] = gradient
             self._stream.follow()
             for bucket in self._order[len(self._reductions) :]:

@@ -89,7 +89,8 @@ def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, e
     has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself
     follows_failure = has_lost_head or ending.reason is Reason.NODES_LOST
     begin_submission(paths, job_id, continued, spec, files, follows_failure, lambda: are_unchanged(paths.pinned))
-    record_variables(paths.pinned)
+    if spec.replica.pin_files:
+        record_variables(paths.pinned)
 
 
 def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:

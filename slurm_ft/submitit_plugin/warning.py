@@ -32,6 +32,8 @@ from slurm_ft.util import private
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
+RETRY_SIGNAL = signal.SIGRTMIN + 8
+"""Resumes a postponed call. submitit's signal would again run a handler of the script's that calls this one."""
 RETRY_INTERVAL = 0.02
 REASON_TIMEOUT = 3.0
 """Seconds for the controller to log the stop, and to ask Slurm why the job has got SIGTERM."""
@@ -94,9 +96,13 @@ class WarningSignal:
         if handler:
             updates.watch()
             signal.signal(self._signum, lambda *arguments: self._handle(handler, *arguments))
+            signal.signal(RETRY_SIGNAL, lambda _, frame: self._handle(handler, self._signum, frame))
 
     def _send_at_once(self) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, self._signum)
+
+    def _retry(self) -> None:
+        signal.pthread_kill(threading.main_thread().ident or 0, RETRY_SIGNAL)
 
     def _send(self) -> None:
         self._is_deferred = True
@@ -105,11 +111,11 @@ class WarningSignal:
             self._ended.wait()  # the agent limits this to the timeout `jit`
 
     def _handle(self, handler: Callable[..., None], *arguments: object) -> None:
-        """Runs submitit's handler if that is safe now, and otherwise has the signal sent again later."""
-        if updates.call_after_block(self._send_at_once):
+        """Runs submitit's handler if that is safe now, and otherwise tries again later."""
+        if updates.call_after_block(self._retry):
             return
         if self._is_busy():
-            retry = threading.Timer(RETRY_INTERVAL, self._send_at_once)
+            retry = threading.Timer(RETRY_INTERVAL, self._retry)
             retry.daemon = True
             retry.start()
             return

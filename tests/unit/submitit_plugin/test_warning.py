@@ -41,14 +41,22 @@ def test_handler_waits_for_the_end_of_an_update(tmp_path, monkeypatch):
     calls = []
     before = signal.getsignal(signal.SIGUSR2)
     warning.WarningSignal(signal.SIGUSR2, tmp_path / "terms").install(lambda *_: calls.append("handler"))
+    previous = signal.getsignal(signal.SIGUSR2)
+
+    def own_handler(*arguments):
+        calls.append("the script's handler")
+        previous(*arguments)
+
+    signal.signal(signal.SIGUSR2, own_handler)
     try:
         with updates.updating():
             signal.raise_signal(signal.SIGUSR2)
             calls.append("end of the update")
-        wait_until(lambda: len(calls) == 2, what="the handler has run")
+        wait_until(lambda: "handler" in calls, what="the handler has run")
     finally:
         signal.signal(signal.SIGUSR2, before)
-    assert calls == ["end of the update", "handler"]
+        signal.signal(warning.RETRY_SIGNAL, signal.SIG_DFL)
+    assert calls == ["the script's handler", "end of the update", "handler"]
 
 
 @pytest.mark.parametrize(

@@ -164,6 +164,13 @@ def test_report_of_a_finished_run_has_the_counted_optimizer_steps(tmp_path):
     assert report.of_run(write_run(tmp_path, history.sorted(), state)).training.step == 40
 
 
+def test_peers_that_need_all_replicas_have_not_kept_training():
+    member = Event(T0, Kind.MEMBER, 0, {"attempt": 1, "id": "replica_0", "min_replica_size": 3})
+    *events, end = healed_run()
+    [line] = recovery_lines(Ledger([*events, member, end]))
+    assert line.startswith("1 failure: replica 2 recovered in 3.7 s (details")
+
+
 def test_replicas_end_with_a_conclusion_and_one_count_of_lost_work(tmp_path):
     assert exit_summary(write_run(tmp_path, healed_run()), 0) == [
         "1 failure: replica 2 recovered in 3.7 s, while the other replicas kept training (details: `slurm-ft report`)",

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torchdata_internals import iterate_from
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.codec import deserialize, serialize
 
@@ -87,8 +88,9 @@ class StreamLoader:
         if position:
             epoch, state = deserialize(position, "the loader's state")
             self._set_epoch(epoch)
-            self._loader.load_state_dict(state)
-        batches: Iterator[Any] = iter(self._loader)
+            batches = iterate_from(self._loader, state)
+        else:
+            batches = iter(self._loader)
         self._initial_position = position if position else self._position()
         return batches
 

@@ -108,7 +108,7 @@ SETTINGS = {
     "quorum": TimeoutSetting(
         "quorum_timeout",
         "how long a rank waits for a quorum before it exits",
-        "at least 4 sync intervals; the default includes `outage` if `--min-replicas` is above 1",
+        "above `join` and 4 sync intervals; the default includes `outage` if `--min-replicas` is above 1",
         AUTOMATIC,
         needs=RunFeature.TORCHFT,
         if_too_short="a healthy rank times out while it waits for a hung or restarting peer",

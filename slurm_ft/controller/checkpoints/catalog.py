@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -66,13 +66,18 @@ class CheckpointIndex:
         newest = {owner: self.index.newest(owner) for owner in self.index.owners}
         return all(item is None or item in self._listed.get(owner, ()) for owner, item in newest.items())
 
-    async def catch_up(self, recorded: Iterable[Mapping[str, Any]]) -> None:
+    async def catch_up(self, recorded: Sequence[Mapping[str, Any]]) -> None:
         """Writes `saved.json` if its `recorded` entries lack the newest checkpoint of the event log.
 
-        That happens if a job is lost between the two writes. Its next job would resume from an older checkpoint.
+        That happens if a job is lost between the two writes. Its next job would resume from an older checkpoint. After
+        a full disk, the file may be ahead of the log instead, and must stay.
         """
         logged = self.index.to_json()["saves"]
-        if logged and _identity(logged[-1]) not in map(_identity, recorded):
+        if not logged:
+            return
+        is_missing = _identity(logged[-1]) not in map(_identity, recorded)
+        is_newer = all(logged[-1]["t"] > entry.get("t", 0.0) for entry in recorded)
+        if is_missing and is_newer:
             await self._write()
 
     async def publish(self) -> None:

@@ -259,6 +259,16 @@ def test_saved_json_is_not_ahead_of_the_event_log(tmp_path):
     assert paths.saved.exists()
 
 
+@pytest.mark.parametrize(("listed", "is_written"), [(1, True), (2, False), (3, False)])
+def test_new_job_lists_the_logged_checkpoint_only_if_it_is_newer(tmp_path, listed, is_written):
+    paths = RunPaths(tmp_path)
+    catalog = CheckpointIndex(paths, RunState, lambda: 0, pytest.fail, lambda: True)
+    saved = {"complete": True, "shared": True, "step": 2, "path": "last.pt"}
+    catalog.observe(Event(2.0, Kind.CHECKPOINT_ENDED, 0, saved), publish=False)
+    asyncio.run(catalog.catch_up([{"step": listed, "path": "last.pt", "t": float(listed)}]))
+    assert paths.saved.exists() is is_written
+
+
 @pytest.mark.parametrize("has_index", [True, False])
 def test_checkpoint_is_found_although_the_run_folder_is_full(tmp_path, monkeypatch, has_index):
     def full(*_, **__):

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torchdata_internals import iterate_from
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.torchdata_internals import correct_next_resume
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.state.codec import deserialize, serialize
+from slurm_ft.train.state.codec import UnsafeValue, deserialize, serialize
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
@@ -53,6 +54,7 @@ class StreamLoader:
         self._layout = f"{info.replicas} x {info.ranks}"
         self._batches: Iterator[Any] | None = None
         self._initial_position: str | None = None  # to which it rewinds before this rank's first commit
+        self._has_checked_types = False
         self.epoch = 0
 
     def __iter__(self) -> StreamLoader:
@@ -88,9 +90,9 @@ class StreamLoader:
         if position:
             epoch, state = deserialize(position, "the loader's state")
             self._set_epoch(epoch)
-            batches = iterate_from(self._loader, state)
-        else:
-            batches = iter(self._loader)
+            self._loader.load_state_dict(state)
+            correct_next_resume(self._loader)
+        batches: Iterator[Any] = iter(self._loader)
         self._initial_position = position if position else self._position()
         return batches
 
@@ -111,7 +113,11 @@ class StreamLoader:
         """Returns this rank's position for its peers. Called by the optimizer."""
         if self._batches is None:
             return b""
-        return json.dumps([self._key, self._position()]).encode()
+        position = self._position()
+        if not self._has_checked_types:
+            self._has_checked_types = True
+            _warn_if_unloadable(position)
+        return json.dumps([self._key, position]).encode()
 
     def end_step(self, attachments: Sequence[bytes], rewind: bool) -> None:
         """Records the positions of a committed step. Called by the optimizer.
@@ -126,3 +132,10 @@ class StreamLoader:
             state.data = state.data | positions | {LAYOUT: self._layout}
         if rewind:
             self._batches = None
+
+
+def _warn_if_unloadable(position: str) -> None:
+    try:
+        deserialize(position, "the loader's state")
+    except UnsafeValue as error:
+        warn("stream_state", f"StreamLoader cannot continue after a failed step or a restart: {error}")

@@ -17,6 +17,7 @@ import torch
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import data_loader
 from slurm_ft.train.patches.datasets import patch_streaming_restart
+from slurm_ft.train.patches.torchdata_internals import correct_next_resume
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.rng import load_random_states, random_states
@@ -173,6 +174,7 @@ def _start_from_states(loaders: Sequence[Any], start: Callable[[], Iterator[Any]
     with data_loader.fixed_order(loaders, start):
         for loader, saved in zip(loaders, tensor_bytes.unpack(mark["loaders"]), strict=True):
             loader.load_state_dict(saved)
+            correct_next_resume(data_loader.unwrap(loader))
         return start()
 
 

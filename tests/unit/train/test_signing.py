@@ -50,7 +50,7 @@ REVIEWED = {
     "run_folder/event_log.py": (1, FILE),
     "submit/job_entry.py": (1, FILE),
     "train/single_replica/adapters/trainer_log.py": (1, KEPT),
-    "train/data/stream.py": (1, POSITION),
+    "train/data/stream.py": (2, POSITION),
     "train/patches/deferred_server.py": (1, NO_PICKLE),
     "train/single_replica/patches/lightning.py": (1, SIGNED),
     "train/patches/titan/engine/checkpoint.py": (1, SIGNED),

@@ -1,15 +1,19 @@
 """A loader continues at the right batch, however often it is resumed."""
 
 import copy
+from unittest import mock
 
 import pytest
 
 pytest.importorskip("torchdata")
 
+import numpy
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from slurm_ft.train.patches.torchdata_internals import iterate_from
+from slurm_ft.train import StreamLoader, notices
+from slurm_ft.train.patches.torchdata_internals import correct_next_resume
+from slurm_ft.train.state.data_position import DataPosition
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -26,5 +30,37 @@ def test_repeated_resumes_skip_no_batch(data, options):
     read = []
     for count in (5, 3, 0, 1, 4):
         read += [next(batches) for _ in range(count)]
-        batches = iterate_from(loader, copy.deepcopy(loader.state_dict()))
+        loader.load_state_dict(copy.deepcopy(loader.state_dict()))
+        correct_next_resume(loader)
+        batches = iter(loader)
     assert read == list(range(13))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_each_restart_of_a_kept_loop_begins_with_its_last_batch():
+    loader = StatefulDataLoader(Stream(), batch_size=None)
+    position = DataPosition()
+    position.start_epoch([loader])
+    batches = iter(loader)
+    firsts = []
+    for _ in range(4):
+        read = [position.fetch(batches.__next__) for _ in range(6)]
+        firsts.append(read[0])
+        state = copy.deepcopy(position.state_dict())
+        loader = StatefulDataLoader(Stream(), batch_size=None)
+        position = DataPosition()
+        position.load_state_dict(state)
+        batches = position.rewind([loader], loader.__iter__)
+    assert firsts == [0, 5, 10, 15]
+
+
+@pytest.mark.parametrize(("value", "warns"), [(3, False), (numpy.int64(3), True)])
+def test_stream_warns_in_its_first_step_of_a_state_that_it_cannot_load(monkeypatch, value, warns):
+    monkeypatch.setattr(notices, "_warnings", {})
+    loader = mock.MagicMock(spec=["__iter__", "state_dict", "load_state_dict"])
+    loader.__iter__.return_value = [0]
+    loader.state_dict.return_value = {"position": value}
+    stream = StreamLoader(loader, mock.Mock(**{"sync.stream": None, "sync.state.data": {}}))
+    next(stream)
+    stream.attachment()
+    assert ("stream_state" in notices._warnings) is warns

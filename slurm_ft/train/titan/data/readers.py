@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from slurm_ft.train.patches.torchdata_internals import iterate_from
+from slurm_ft.train.patches.torchdata_internals import correct_next_resume
 from slurm_ft.train.titan.backlog import Bookmark
 
 Batch = Any
@@ -26,7 +26,10 @@ class ShardReader:
         if hasattr(loader, "close"):
             weakref.finalize(self, loader.close)  # stops its prefetching threads
         self.read, state = start
-        self._batches: Iterator[Batch] = iterate_from(loader, pickle.loads(state)) if state else iter(loader)
+        if state:
+            loader.load_state_dict(pickle.loads(state))
+            correct_next_resume(loader)
+        self._batches: Iterator[Batch] = iter(loader)
         self._recent: deque[Batch] = deque(maxlen=REPLAY_BATCHES)
         self._exhausted = False
 

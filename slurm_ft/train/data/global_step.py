@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.data.batch_plan import BatchPlan
 from slurm_ft.train.data.micro_batches import MicroBatches, Order
+from slurm_ft.train.patches.torch_internals import has_captured_cuda_graph
 from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
@@ -122,7 +123,8 @@ class GlobalStep:
             is_last = number == numbers[-1]
             position = self._plan.start() + self._plan.offset(number)
             seed_all(self._examples.seed, "compute", position, device=sync.state.device())
-            if len(self._held) == 1 and not self._plan.accumulates():  # only a takeover has a second pass
+            # The copy is too expensive for every step of a script that accumulates, unless that has a graph.
+            if len(self._held) == 1 and (not self._plan.accumulates() or has_captured_cuda_graph()):
                 copy_gradients(sync.state.optimized())
             sync.expect_backward(is_last)
             with sync.skipped_syncs.micro_batch(is_last):

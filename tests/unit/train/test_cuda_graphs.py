@@ -31,5 +31,13 @@ def test_script_with_a_graph_may_skip_some_backward_passes(captured):
     train(range(0, 12, 3))
 
 
+def test_script_with_a_graph_may_assign_its_gradients(captured):
+    guard = GraphGuard()
+    weight = torch.nn.Parameter(torch.ones(1))
+    for _ in range(12):
+        (weight.grad,) = torch.autograd.grad(weight.sum(), weight)
+        guard.before_update([weight])
+
+
 def test_script_without_a_graph_may_skip_all():
     train(())

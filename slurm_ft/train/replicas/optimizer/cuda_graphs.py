@@ -6,7 +6,8 @@ the gradients, so the model would stop learning without an error. Such a graph i
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
 
 import torch
 
@@ -23,18 +24,28 @@ class GraphGuard:
     def __init__(self) -> None:
         self._watched: set[torch.Tensor] = set()
         self._steps_without_autograd = 0
+        self._last_gradient: Callable[[], torch.Tensor | None] = lambda: None
 
     def before_update(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Raises UsageError if autograd has given no parameter a gradient for too many steps."""
+        """Raises UsageError if neither autograd nor the script has given a parameter a gradient for too many steps."""
         if not has_captured_cuda_graph():
             return
+        trainable = [parameter for parameter in parameters if parameter.requires_grad]
+        self._notice_assignment(trainable)
         if self._steps_without_autograd >= MAX_STEPS:
             raise _refusal()
         self._steps_without_autograd += 1
-        for parameter in parameters:
-            if parameter.requires_grad and parameter not in self._watched:
+        for parameter in trainable:
+            if parameter not in self._watched:
                 parameter.register_post_accumulate_grad_hook(self._on_gradient)
                 self._watched.add(parameter)
+
+    def _notice_assignment(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Counts a new `.grad`, such as a result of `torch.autograd.grad`, as autograd's."""
+        gradient = next((parameter.grad for parameter in parameters if parameter.grad is not None), None)
+        if gradient is not None and gradient is not self._last_gradient():
+            self._steps_without_autograd = 0
+            self._last_gradient = weakref.ref(gradient)
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         self._steps_without_autograd = 0

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from slurm_ft import env
+from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.pins import MAX_COPY_BYTES, Pins, read_file, stamp_of
 from slurm_ft.train.world.processes import LAUNCHER_VARIABLE
@@ -71,8 +72,9 @@ def record_variables(pinned: Path) -> None:
 
 
 def _describe_variables() -> dict[str, str]:
-    own = (name for name in os.environ if not LAUNCHER_VARIABLE.fullmatch(name))
-    return {name: digest(name, os.environ[name])[:8] for name in own}
+    """Leaves out what differs between any two jobs: the launcher's variables, dates and IDs."""
+    own = (name for name in os.environ if not LAUNCHER_VARIABLE.fullmatch(name) and not name.startswith("SLURMD_"))
+    return {name: digest(name, volatile.mask(os.environ[name]))[:8] for name in own}
 
 
 def _changed_variables(pinned: Path) -> set[str]:

@@ -69,6 +69,19 @@ def test_variable_is_an_edit_if_any_pinned_file_names_it(run, monkeypatch, text,
     assert resumes(run) is is_edit
 
 
+@pytest.mark.parametrize(("name", "value"), [("SLURMD_NODENAME", "node{}"), ("SCRATCH", "/scratch/2026-03-0{}")])
+def test_variable_that_differs_in_each_job_is_no_edit(run, monkeypatch, name, value):
+    monkeypatch.setenv(name, value.format(1))
+    run.submit(after=143)
+    settings = run.script.with_name("settings.py")
+    settings.write_text(f'os.environ["{name}"]')
+    pin(run, settings)
+    interrupt_first_trial(run)
+    monkeypatch.setenv(name, value.format(2))
+    run.submit(after=143)
+    assert not resumes(run)
+
+
 def test_edit_is_assumed_if_no_file_was_pinned(run):
     run.train(lr=0.1, finishes=False)
     run.submit(after=143)

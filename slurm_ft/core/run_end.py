@@ -293,7 +293,8 @@ def _describe_finished(state: RunState, done: list[Replica]) -> str:
 def _has_stop_interrupted_first(state: RunState) -> bool:
     """Returns whether a stop has ended replica 0, which may have been writing its own files after the training."""
     first = state.replicas[0]
-    was_stopped = bool(state.stop) and first.state is State.STOPPED and first.why == state.stop
+    was_left_behind = first.reason_code is Reason.PEERS_FINISHED
+    was_stopped = bool(state.stop) and first.state is State.STOPPED and not was_left_behind
     return was_stopped and _may_lack_files_of_first(state)
 
 

@@ -146,6 +146,7 @@ class Ledger:
         self.incidents.job_started(job_id)
         session = SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id)
         session.requeues = get_int(event.data, "restart") or 0
+        session.min_replicas = get_int(event.data, "min_replicas") or 1
         if self.sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
             abandoned = self.sessions.pop()
             session.started = abandoned.started

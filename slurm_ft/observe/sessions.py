@@ -128,6 +128,7 @@ class SessionLedger:
     """Whether failures skip no data. None unless the program has reported that it commits every training step."""
     retries_data: bool = False
     """Whether the batches of a failed step are trained again."""
+    min_replicas: int = 1
 
     @property
     def last_progress(self) -> float | None:

@@ -53,7 +53,8 @@ def recovery_lines(ledger: Ledger) -> list[str]:
         outcome = f"{sum(incident.outcome == 'healed' for incident in incidents)} recovered"
     else:
         outcome = f"replica {first.replica} {story.outcome(first)}"
-        needs_all = ledger.state.min_replica_size >= len(ledger.state.replicas)  # then they commit only at its return
+        required = ledger.state.required_replicas(ledger.sessions[-1].min_replicas)
+        needs_all = required >= len(ledger.state.replicas)  # then the others commit only at its return
         if first.survivor_commits and not needs_all:
             outcome += ", while the other replicas kept training"
     return [f"{text.plural(len(incidents), 'failure')}: {outcome} (details: `slurm-ft report`)"]

@@ -7,7 +7,8 @@ import pytest
 from slurm_ft.core.checkpoints import SHARED, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.holders import Proposal, final_model_for, has_missed_checkpoint, newer_holders, outdated_for_good
-from slurm_ft.core.run_end import FIRST_UNFINISHED, PEERS_FINISHED, verdict, why_left_behind
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.run_end import FIRST_UNFINISHED, verdict, why_left_behind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, FinalModel, Replica, RunState, SavedState, State
 from slurm_ft.core.transitions import observe
@@ -159,9 +160,9 @@ def test_a_late_replica_0_gets_only_a_model_that_it_can_load_and_that_ends_the_t
     assert final_model_for(late, replace(state, first_done=0.0)) == (paths and FinalModel(paths, 10, 1))
 
 
-@pytest.mark.parametrize(("why", "code"), [("the time limit is near", 75), (PEERS_FINISHED, 0)])
-def test_run_is_not_done_if_a_stop_has_ended_replica_0_after_the_training(why, code):
-    first = Replica(0, ("node0",), state=State.STOPPED, committed=9, why=why)
+@pytest.mark.parametrize(("reason", "code"), [(Reason.OTHER, 75), (Reason.PEERS_FINISHED, 0)])
+def test_run_is_not_done_if_a_stop_has_ended_replica_0_after_the_training(reason, code):
+    first = Replica(0, ("node0",), state=State.STOPPED, committed=9, reason_code=reason)
     peer = Replica(1, ("node1",), state=State.DONE, committed=9)
     writes = replace(FINAL_MODEL, final_writer={SHARED: 1})
     state = RunState((first, peer), uses_torchft=True, writes=writes, final_model=FinalModel(("final",), 10, 1))

@@ -1,5 +1,7 @@
 """Tests the summary with which the views begin: step of total, ETA, loss and lost updates."""
 
+from dataclasses import replace
+
 import pytest
 from click.testing import CliRunner
 
@@ -164,10 +166,12 @@ def test_report_of_a_finished_run_has_the_counted_optimizer_steps(tmp_path):
     assert report.of_run(write_run(tmp_path, history.sorted(), state)).training.step == 40
 
 
-def test_peers_that_need_all_replicas_have_not_kept_training():
-    member = Event(T0, Kind.MEMBER, 0, {"attempt": 1, "id": "replica_0", "min_replica_size": 3})
-    *events, end = healed_run()
-    [line] = recovery_lines(Ledger([*events, member, end]))
+@pytest.mark.parametrize(("of_run", "of_script"), [(3, 1), (1, 3)])
+def test_peers_that_need_all_replicas_have_not_kept_training(of_run, of_script):
+    start, *events, end = healed_run()
+    start = replace(start, data={**start.data, "min_replicas": of_run})
+    member = Event(T0, Kind.MEMBER, 0, {"attempt": 1, "id": "replica_0", "min_replica_size": of_script})
+    [line] = recovery_lines(Ledger([start, *events, member, end]))
     assert line.startswith("1 failure: replica 2 recovered in 3.7 s (details")
 
 

@@ -322,6 +322,7 @@ def install(module: Any, timeouts: Mapping[str, float], report: Send) -> None:
     """Tracks every Manager that is created from now on. `module` is torchft.manager.
 
     `timeouts` are defaults in seconds; the program's arguments and torchft's environment variables override them.
+    Only `min_quorum` is a lower limit.
     `report(kind, **fields)` receives each Manager's replica ID and effective timeouts.
     """
 

@@ -131,7 +131,8 @@ class Meter:
         self._interval = max(REPORT_INTERVAL, (time.thread_time() - cpu_start) / MAX_OVERHEAD)
 
     def _report_if_due(self, seconds: dict[str, float]) -> None:
-        # An evaluation or a checkpoint in some ranks says nothing about the speed of their nodes.
+        # An evaluation or a checkpoint in some ranks says nothing about the speed of their nodes. A rank with one
+        # in every period reports nothing, and so is never taken for a straggler.
         if self._start is None or self._start.pauses != progress.announced_pauses:
             self._start_period()
             return

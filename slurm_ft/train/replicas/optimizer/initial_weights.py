@@ -1,6 +1,6 @@
 """Warns if replica 0 comes too late to give a new training its initial weights.
 
-The first quorum cannot wait for replica 0, which may never start. So its members take the weights of the first among
+The first quorum does not wait for replica 0, which may never start. So its members take the weights of the first among
 them. That is wrong for a script that loads pretrained weights only in `global_rank() == 0`. It cannot be told from a
 script without a seed, for which any weights will do, so this is a warning and no error.
 """

@@ -25,6 +25,12 @@ def folders(runs_folder: Path, *names: str) -> None:
         os.utime(paths.spec, (T0 + age, T0 + age))
 
 
+@pytest.fixture(autouse=True)
+def empty_home(monkeypatch, tmp_path_factory):
+    """With an empty environment, `find` reads the records of the user's own jobs."""
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+
+
 @pytest.fixture
 def runs_dir(tmp_path: Path) -> Path:
     folders(tmp_path, "titan-11", "titan-12", "other-13_2", "mine-L99")

@@ -13,11 +13,13 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import os
 import re
 from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from slurm_ft.core.events import Event, Kind
@@ -325,6 +327,13 @@ class Judge:
         stored = Copies(self._loop).newest_stored
         assert step <= stored, f"storage has step {stored}, but: {claim}"
 
+    def _check_written(self, step: int, claim: str) -> None:
+        """Checks each rank's file in the script's checkpoint, whose path ends the claim."""
+        folder = Path(claim.rpartition(": ")[2])
+        for rank in range(self._cluster.spec.replica.ranks):
+            file = folder / str(rank)
+            assert file.exists() and json.loads(file.read_text())[0] == step, f"{file} is missing, but: {claim}"
+
     def job_ended(self) -> None:
         self.check()
         for event in self._cluster.events(Kind.NETWORK_TESTED):
@@ -336,6 +345,7 @@ class Judge:
         for line in results.stop_lines(ledger_of(self._cluster.paths)):
             for step in re.findall(r"\(training step (\d+)\)", line):
                 if line.startswith("last checkpoint"):  # the next job may have to list it in saved.json first
+                    self._check_written(int(step), line)
                     self._promised = int(step)
                 else:
                     self._check_stored(int(step), line)

@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from slurm_ft.train import StreamLoader, notices
 from slurm_ft.train.patches.torchdata_internals import correct_next_resume
 from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.titan.data.readers import START, ShardReader
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -64,3 +65,25 @@ def test_stream_warns_in_its_first_step_of_a_state_that_it_cannot_load(monkeypat
     next(stream)
     stream.attachment()
     assert ("stream_state" in notices._warnings) is warns
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_stream_loader_skips_no_batch_after_failed_steps():
+    optimizer = mock.Mock(**{"sync.stream": None, "sync.state.data": {}})
+    stream = StreamLoader(StatefulDataLoader(Stream(), batch_size=None), optimizer)
+    trained = []
+    for _ in range(4):
+        trained.append(next(stream))
+        stream.end_step([stream.attachment()], rewind=False)
+        next(stream)
+        stream.end_step([], rewind=True)
+    assert trained == [0, 1, 2, 3]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_reopened_shard_of_titan_skips_no_batch():
+    bookmark = START
+    for index in range(4):
+        reader = ShardReader(StatefulDataLoader(Stream(), batch_size=None), bookmark)
+        assert reader.get(index) == index
+        bookmark = reader.bookmark()

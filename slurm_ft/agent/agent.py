@@ -69,6 +69,7 @@ from slurm_ft.wire.protocol import (
     Inject,
     LaunchRequest,
     Packet,
+    RankDonor,
     Save,
     Shutdown,
     Start,
@@ -114,7 +115,7 @@ class Agent:
         )
         self._proxy = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse: str | None = None  # the proxy's URL, if the run has a Lighthouse
-        self._has_donor = False  # as of the controller's last reply
+        self._donor = RankDonor(type="donor", exists=False, replica_0=None)  # as of the controller's last reply
         self._orphaned = False
         self._time_limit_warned = False
         self._mesh_stop: tuple[str, int] | None = None
@@ -336,7 +337,7 @@ class Agent:
             case "keeper":
                 self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
             case "donor":
-                self._socket.send(rank, {"type": "donor", "exists": self._has_donor})
+                self._socket.send(rank, self._donor)
             case "sigterm":
                 self._on_rank_sigterm(rank)
             case "mesh_stop":
@@ -508,7 +509,8 @@ class Agent:
         self._proxy.fenced = False  # the controller has not replaced this node
         self._proxy.set_muted(ack.get("left_out", self._proxy.is_muted))
         self._link.outbox.acknowledge(int(ack.get("got", 0)))
-        self._has_donor = bool(ack.get("has_donor"))
+        self._donor["exists"] = bool(ack.get("has_donor"))
+        self._donor["replica_0"] = ack.get("replica_0", self._donor["replica_0"])
         if ack.get("layout_settled"):
             self._layout.settle()
         if ack.get("finishing") == self._attempt.number:
@@ -562,6 +564,7 @@ class Agent:
             attempt.take_link_down(seconds)
         self._rank_sigterms.on_new_attempt()
         self._keeper.allowed = message["kept"]
+        self._donor["replica_0"] = "awaited"  # until the next reply, because the last one may concern a lost training
         if self._start is not None:
             self._start.on_replaced()
         self._start = AttemptStart(self._node, self._attempts, self._planner, message)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from slurm_ft.core import notes, results
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
-from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import ACTIVE, RANKS_RUN, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""
@@ -233,6 +233,19 @@ class RunProgress:
 
     def is_outside_training(self, replica: Replica) -> bool:
         return len(self.of(replica.id).idle_nodes) == len(replica.hosts) and replica.state in RANKS_RUN
+
+    def replica_0(self, state: RunState) -> Literal["awaited", "lost"] | None:
+        """Returns what a new training can expect of replica 0, or None once that has a Manager or a peer has trained.
+
+        A run that stops does not go on without it, because the next job would resume from the others' weights.
+        """
+        first = state.replicas[0]
+        has_manager = self.of(first.id).member is not None and first.state in RANKS_RUN
+        if has_manager or self.is_outside_training(first):
+            return None
+        if any(replica.committed is not None for replica in state.replicas):
+            return None
+        return "awaited" if first.state in ACTIVE or state.stop else "lost"
 
     @property
     def members(self) -> dict[int, str]:

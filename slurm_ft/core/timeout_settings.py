@@ -74,7 +74,8 @@ SETTINGS = {
     "collective": TimeoutSetting(
         "collective_timeout",
         "time without progress before a collective between replicas fails; if set, it replaces the program's value",
-        "at least 3 step times; doubles when it expires; 10 times as long until each member's first commit",
+        "at least 3 step times; doubles when it expires; 10 times as long until each member's first commit, "
+        "and when a new training waits for replica 0",
         AUTOMATIC,
         needs=RunFeature.TORCHFT,
         source="the process group's timeout",

@@ -488,6 +488,10 @@ AgentMessage = (
 # --- Controller to agent ---------------------------------------------------------------------------------------------
 
 
+Replica0 = Literal["awaited", "lost"]
+"""Why a new training lacks the initial weights of replica 0 (train/replicas/optimizer/initial_weights.py)."""
+
+
 class Ack(_Message):
     """The reply to a heartbeat or a `Hello`."""
 
@@ -496,6 +500,7 @@ class Ack(_Message):
     layout_settled: NotRequired[bool]  # the run will not be relaunched
     has_donor: NotRequired[bool]  # only while the replica does not train: another one could heal it
     left_out: NotRequired[bool]  # whether the Lighthouse must not hear from the replica; absent after a `Hello`
+    replica_0: NotRequired[Replica0 | None]  # whether a new training waits for it; absent after a `Hello`
     finishing: NotRequired[int]  # the attempt, once peers of its ranks have succeeded
 
 
@@ -759,6 +764,7 @@ class RankDonor(TypedDict):
 
     type: Literal["donor"]
     exists: bool
+    replica_0: Replica0 | None
 
 
 class RankProceed(TypedDict):

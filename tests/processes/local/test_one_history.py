@@ -58,6 +58,17 @@ def test_neither_restarted_nor_late_replicas_repeat_a_step(run):
     replicated.assert_trained(run.folder / "final", 30)
 
 
+def test_the_training_starts_from_the_pretrained_weights_of_a_late_replica_0(run):
+    program = str(Path(__file__).with_name("programs") / "pretrained.py")
+    run.start("--replicas=2", "--ranks-per-node=2", command=(PYTHON, program))
+    run.wait_until(lambda: run.events(Kind.MEMBER, 1))
+    run.wait_until(lambda: run.events(Kind.COMMIT) or "initial weights of replica 0" in run.log(1, 1))
+    (run.folder / "pretrained").touch()
+    code, log = run.ended()
+    assert code == 0 and "initial weights" not in log
+    replicated.assert_trained(run.folder / "final", 5)
+
+
 def test_a_late_replica_0_exports_the_final_weights(run):
     program = str(Path(__file__).with_name("programs") / "late_export.py")
     run.start("--replicas=3", "--min-replicas=2", "--ranks-per-node=2", command=(PYTHON, program))

@@ -103,6 +103,9 @@ class Agent:
             if not packet:
                 return False
             self.events.append({**json.loads(packet), **self._open[connection]})
+            if self.events[-1]["type"] == "donor":  # the rank would wait seconds for the reply
+                with contextlib.suppress(OSError):
+                    connection.send(json.dumps({"type": "donor", "exists": True, "replica_0": None}).encode())
             self._changed.notify_all()
 
     def catch_up(self) -> None:

@@ -105,6 +105,26 @@ def test_late_replica_0_warns_if_it_had_other_initial_weights(start_run, seed, w
     assert ("load them in every replica" in run.log(0)) is warns
 
 
+def wait_for_commit(run, **fields):
+    run.agent.wait(lambda event: event.items() >= {"type": "commit", "committed": True, **fields}.items())
+
+
+@pytest.mark.parametrize("was_present", [False, True])
+def test_restarted_replica_0_warns_only_if_the_training_began_without_it(start_run, was_present):
+    run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
+    endless = 10**6
+    started = {}
+    for replica in (0, 1) if was_present else (1, 0):
+        (started[replica],) = run.start(workers.train, "ddp", endless, (1, 0), 0, endless, replica=replica)
+        wait_for_commit(run, replica=replica)
+    started[0].kill()
+    started[0].join()
+    before = run.log(0)
+    run.start(workers.train, "ddp", endless, (2, 0), 0, endless, replica=0)
+    wait_for_commit(run, attempt=3)
+    assert ("load them in every replica" in run.log(0).removeprefix(before)) is not was_present
+
+
 def test_nan_in_an_unused_initial_weight_does_not_block_the_first_step(start_run):
     run = start_run(2, min_replicas=2)
     assert run.join([run.start(workers.unused_nan, replica=replica)[0] for replica in range(2)]) == [0, 0]

@@ -22,7 +22,7 @@ from tests.simulations.virtual.replicas.search import (
     with_bad_mount,
     without_faults,
 )
-from tests.simulations.virtual.replicas.training import Delay, Script, replicating
+from tests.simulations.virtual.replicas.training import Delay, Script, replicating, with_policy
 
 SCRIPT = Script(steps=18, step_seconds=0.5, default_timeouts=True, counts_updates=True, is_healthy=True)
 STEP = 12
@@ -40,16 +40,6 @@ def run(*delays, strikes=(), **options):
 def strike_during_hold(monkeypatch, kind, host=""):
     monkeypatch.setattr(faults, "MAX_DELAY", STRIKE_AFTER)
     return [Strike(kind, "is delayed", skips=10**6, host=host)]
-
-
-def with_policy(monkeypatch, **changes):
-    spec_of = Script.spec
-
-    def changed_spec(script):
-        spec = spec_of(script)
-        return replace(spec, policy=replace(spec.policy, **changes))
-
-    monkeypatch.setattr(Script, "spec", changed_spec)
 
 
 def longest_stall(training):
@@ -80,8 +70,9 @@ def test_long_skew_after_a_shared_pause_costs_a_heal_but_no_restart(loop, in_pas
 
 
 def test_pause_that_begins_before_the_peer_has_started_costs_nothing():
-    training = play(9_600_474, without_faults(9_600_474, draw(9_600_474)))
-    assert training.cluster.events(Kind.PHASE, 0, source="peer", source_step=4), "it has joined only after the pause"
+    delays = Delay(1, 0, 2.0), Delay(0, 4, 1151.0), Delay(1, 4, 1131.0)
+    training = run(*delays, replicas=2, steps=9, step_seconds=0.2)
+    assert training.cluster.events(Kind.PHASE, 1, source="peer", source_step=4), "it has joined only after the pause"
     assert training.cluster.attempts() == [1, 1]
 
 

@@ -162,7 +162,7 @@ def test_a_late_replica_does_not_train_on_after_the_others_have_finished_during_
 def test_a_replica_that_was_healed_is_a_holder_before_its_first_commit():
     # Replica 0 restarts and heals from replica 2, but the two are too few to commit at once.
     restart = Strike("kill rank", "is delayed", skips=12, host="node0")
-    donor = Strike("kill peers", f"votes on step {STEPS - 1}", skips=12, host="node0")  # after both votes
+    donor = Strike("kill peers", f"votes on step {STEPS - 1}", skips=15, host="node0")  # after both votes
     freeze = Strike("freeze rank", host="node0", seconds=12.0)
     delays = Delay(0, STEPS - 2, 60.0), Delay(1, STEPS - 2, 60.0, "eval")
     assert finishes(restart, donor, freeze, min_replicas=2, delays=delays).events(Kind.HELD_BACK, 0)

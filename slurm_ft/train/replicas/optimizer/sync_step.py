@@ -76,7 +76,7 @@ class SyncStep(Step):
         self._nonfinite_steps = blame.NonFiniteRecord()
         self._writers = WriterOrder(manager, self.failed_writes)
         self._data_reports = DataReports()
-        self._initial = InitialWeights(state)
+        self._initial = InitialWeights(manager, state)
 
         manager.computes_before_quorum = True
         manager.checks_gradients = False
@@ -164,7 +164,7 @@ class SyncStep(Step):
                 self.state.reserve(self.preview.moments)
             self.preview = None
         self.state.roll_back()
-        self._initial.before_quorum(self.manager.current_step())
+        self._initial.before_quorum()
         self.manager.start_quorum()
 
     def _is_steady(self) -> bool:

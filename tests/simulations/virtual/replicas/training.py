@@ -167,6 +167,16 @@ class Script:
         return RunSpec("story", replica, self.replicas, self.spares, policy=policy)
 
 
+def with_policy(monkeypatch, **changes):
+    spec_of = Script.spec
+
+    def changed_spec(script):
+        spec = spec_of(script)
+        return replace(spec, policy=replace(spec.policy, **changes))
+
+    monkeypatch.setattr(Script, "spec", changed_spec)
+
+
 class Training:
     """Runs the ranks of a cluster. `disk` has the state of each complete checkpoint, by its path."""
 

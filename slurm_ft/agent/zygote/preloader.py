@@ -159,7 +159,7 @@ def _observe() -> Iterator[list[tuple[str, str]]]:
         frame = sys._getframe()
         while frame.f_code.co_name != "<module>" and frame.f_back is not None:
             frame = frame.f_back
-        reads.append((os.fsdecode(name), frame.f_globals.get("__name__", "")))
+        reads.append((name, frame.f_globals.get("__name__", "")))
 
     def record_generator(self: random.Random, x: Any = None) -> None:
         initialize(self, x)

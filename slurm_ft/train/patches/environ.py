@@ -36,11 +36,12 @@ def _iterate(variables: Any) -> Any:
     return _originals["__iter__"](variables)
 
 
-def _read(variables: Any, name: str) -> Any:
+def _read(variables: Any, name: object) -> Any:
+    """Also serves os.environb, which has the same class. subprocess even tries a name in bytes on os.environ."""
     if _uncopied[-1:] == [name]:
         del _uncopied[-1:]
-    else:
-        before_read.emit(name)
+    elif isinstance(name, (str, bytes)):
+        before_read.emit(os.fsdecode(name))
     return _originals["__getitem__"](variables, name)
 
 

@@ -138,8 +138,8 @@ class Tracer:
         if self._is_stored or is_forked_child:
             return
         self._is_stored = True
-        self._variables.remove_secrets()
-        with contextlib.suppress(OSError):  # restarts are then only slower
+        with contextlib.suppress(Exception):  # this runs in the program's optimizer step; restarts are only slower
+            self._variables.remove_secrets()
             self._program.store(self._trace, is_worth_a_zygote=self._has_torch)
 
 

@@ -18,6 +18,7 @@ LIBRARY = {
     "sympy.py": "import settings",
     "triton.py": "raise ImportError",
     "lightning.py": "",
+    "torchaudio.py": "import os, subprocess\nsubprocess.run(['true'])\nos.getenvb(b'SHADE')",
     "rich/__init__.py": "",
     "rich/style.py": "import random\nrandom.getrandbits(24)",
     "unknown.py": "import scipy",
@@ -65,6 +66,14 @@ os.environ["C"] = os.getenv("MASTER_PORT", "1")
     assert trace.conditions == {"RANK": digest("0")}
     assert trace.variables["COLOUR"] == "red"
     assert "HF_TOKEN" not in trace.variables
+
+
+def test_variables_may_be_named_in_bytes(tmp_path):
+    """subprocess does so when it searches for a program."""
+    trace = trace_of(tmp_path, "os.environb[b'COLOUR']; import torchaudio")
+    assert (trace.steps, trace.end) == (["pandas", "torchaudio"], "")
+    assert trace.conditions == {"COLOUR": digest("red")}
+    assert trace.variables["SHADE"] is None
 
 
 @pytest.mark.parametrize(

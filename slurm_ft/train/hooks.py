@@ -77,11 +77,13 @@ def _report_activity(command: Any) -> None:
 
 def _announce(channel: progress.Channel) -> None:
     """Tells the agent that this process has the hooks, and later that it is the one that trains."""
+    pid = os.getpid()
 
     def claim() -> None:
         attachment.claim()
         channel.send("attached", trains=True)
-        if attachment.wrapped:  # the wrapper's exit code may hide a failure
+        is_forked = os.getpid() != pid  # its parent judges it, and may end it without notice, as a Pool does
+        if attachment.wrapped and not is_forked:  # the wrapper's exit code may hide a failure
             channel.send("wrapped_training", running=True)
             ending.succeeded.subscribe(report_success)
             exit_patches.before_direct_exit(report_success)

@@ -35,6 +35,10 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
             spec.loader = self
         return spec
 
+    def __getattr__(self, name: str) -> Any:
+        """Forwards to the real loader, because pkgutil and runpy use that of a spec without importing the module."""
+        return getattr(vars(self).get("_loader"), name)
+
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
         return self._loader.create_module(spec)
 

@@ -72,6 +72,8 @@ def wrap(key: str, owner: Any, name: str) -> Callable[[Callable[..., Any]], None
         def patched(*args: Any, **kwargs: Any) -> Any:
             return wrapper(original, *args, **kwargs)
 
+        if inspect.ismodule(owner):  # pickle finds a function by this name, and the defining module has the original
+            patched.__module__ = owner.__name__
         vars(patched)["slurm_ft_wrappers"] = (*applied, wrapper.__qualname__)
         replace(key, owner, name, patched)
 

@@ -129,6 +129,11 @@ class Channel:
             with self._lock:
                 self._send_queued()
 
+    def on_forked(self) -> None:
+        """Runs in a forked child, whose hooks still send here. It lacks the thread that may have held the lock."""
+        self._lock = threading.Lock()
+        self._queue.clear()  # the parent sends these
+
     def _has_sendable_packets(self) -> bool:
         return self._socket is not None and bool(self._queue)
 
@@ -186,6 +191,8 @@ def send(kind: Any, **fields: Any) -> None:
 
 def _forget_after_fork() -> None:
     global _channel
+    if isinstance(_channel, Channel):
+        _channel.on_forked()
     _channel = None
     os.environ.pop("SLURM_FT_SOCKET", None)
 

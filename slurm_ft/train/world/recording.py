@@ -173,7 +173,10 @@ def record_writes(pins: Pins, locations: Locations, recorded: Container[str]) ->
 
         A new file has no copy. Skipping it spares the file system a marker for each file of a checkpoint.
         """
-        path = os.path.abspath(observer.path_of(file) or "")
+        path = observer.path_of(file)
+        if path is None:
+            return
+        path = os.path.abspath(path)
         is_tracked = is_module(path) or is_config(path) or path in recorded
         if is_tracked and not is_paused() and os.path.exists(path):
             with _recording():

@@ -35,6 +35,14 @@ def test_reports_the_newest_loaded_file(tmp_path, on_load):
     assert (tracker.loaded, tracker.newest_mtime) == (True, 2000.0)
 
 
+def test_path_object_counts_like_a_string(tmp_path):
+    (tmp_path / "last.pt").touch()
+    os.utime(tmp_path / "last.pt", (1000.0, 1000.0))
+    tracker = LoadTracker()
+    tracker.record(tmp_path / "last.pt")
+    assert tracker.newest_mtime == 1000.0
+
+
 def test_failed_load_does_not_count(on_load):
     torch = SimpleNamespace(load=os.stat)
     tracker = LoadTracker()

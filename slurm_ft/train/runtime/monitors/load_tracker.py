@@ -21,6 +21,6 @@ class LoadTracker:
         """Records that torch.load() has read this path or file object."""
         self.loaded = True
         with contextlib.suppress(OSError, TypeError, ValueError):  # a buffer in memory, for example
-            path = getattr(file, "name", file)
+            path = file if isinstance(file, os.PathLike) else getattr(file, "name", file)
             newest_before = 0.0 if self.newest_mtime is None else self.newest_mtime
             self.newest_mtime = max(os.stat(path).st_mtime, newest_before)

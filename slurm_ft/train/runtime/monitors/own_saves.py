@@ -72,7 +72,10 @@ class OwnSave(NamedTuple):
 
 
 def _contains_working_directory(folder: str) -> bool:
-    return os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
+    try:
+        return os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
+    except FileNotFoundError:  # the program has deleted it
+        return False
 
 
 def _is_numbered(name: str, step: int) -> bool:

@@ -15,10 +15,13 @@ REFUSED = re.compile(r"non-finite|has a newer state")
 CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route|[nr]ccl", re.IGNORECASE)
 FILE_ERRNO = r"\[Errno (5|28|30|116|122)\]"
 """EIO, ENOSPC, EROFS, ESTALE and EDQUOT. The other errors of a file system may also come from a socket."""
+HEAL_ABORTED = r"^PeerRefused: .*sync step (\d+ )?has failed"
+"""A heal has ended with its sync step. Like any abort, that may come from a link; a donor reports its own refusal."""
 COMMUNICATION = re.compile(
     rf"^OSError(?!: {FILE_ERRNO})"
     r"|^(Dist\w*|Transport)Error|PeerGone|[nr]ccl|gloo|ibv_|NET/|connect|socket|network|unreachable|no route"
-    r"|broken pipe|abort|timeout|timed out|lost a peer|process group",
+    r"|broken pipe|abort|timeout|timed out|lost a peer|process group"
+    rf"|{HEAL_ABORTED}",
     re.IGNORECASE,
 )
 """The errors of a collective or a state transfer, as opposed to a decision not to commit."""

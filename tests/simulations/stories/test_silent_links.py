@@ -7,7 +7,7 @@ pytest.importorskip("torchft")
 from slurm_ft.core import link_blame
 from slurm_ft.core.events import Kind
 from tests.simulations.virtual.faults import Strike
-from tests.simulations.virtual.replicas.search import FOR_GOOD, Plan, play
+from tests.simulations.virtual.replicas.search import FOR_GOOD, Plan, plan_of, play
 from tests.simulations.virtual.replicas.training import Script
 
 
@@ -44,6 +44,14 @@ def test_the_test_of_a_pair_ends_when_one_side_has_an_error():
     training = run("node2", kind="link-error")
     assert blamed(training) == ["node2"]
     assert max(training.judge.stalls()) < 20
+
+
+def test_the_only_donor_saves_when_its_link_fails_during_a_heal():
+    training = play(868_111_961, plan_of(868_111_961))
+    errors = [event.data["error"] for event in training.cluster.events(Kind.TORCHFT_ERROR, 0)]
+    assert "PeerRefused: sync step 1 has failed in the donor" in errors
+    assert training.code == 75
+    assert [event.replica for event in training.cluster.events(Kind.CHECKPOINT_ENDED, complete=True)] == [1]
 
 
 def test_a_link_that_returns_during_the_tests_is_not_blamed():

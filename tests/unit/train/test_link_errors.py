@@ -10,6 +10,7 @@ from slurm_ft.core import vote_errors
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from slurm_ft.train.replicas import setup_limit
 from slurm_ft.train.runtime.progress import describe_error
+from slurm_ft.wire.peer_stream import PeerRefused
 
 
 @pytest.mark.parametrize(
@@ -32,6 +33,18 @@ def test_the_cause_of_an_nccl_error_is_kept(kind, cause, is_local):
 def test_a_file_system_error_is_no_failed_link(number, is_communication):
     text = describe_error(OSError(number, os.strerror(number)))
     assert bool(vote_errors.COMMUNICATION.search(text)) is is_communication
+
+
+@pytest.mark.parametrize(
+    ("why", "is_communication"),
+    [
+        ("sync step 7 has failed in the donor", True),
+        ("the sync step has failed before the donor sent its state", True),
+        ("the donor did not reach sync step 7 in time", False),
+    ],
+)
+def test_a_heal_that_ends_with_its_sync_step_does_not_rule_out_a_link(why, is_communication):
+    assert bool(vote_errors.COMMUNICATION.search(describe_error(PeerRefused(why)))) is is_communication
 
 
 @pytest.mark.parametrize("error", [ProcessGroupAborted(), RuntimeError("aborted")])

@@ -14,7 +14,6 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft import env, optional
-from slurm_ft.train.patches import exits as exit_patches
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
@@ -30,7 +29,8 @@ from slurm_ft.train.runtime.communication.address import state_address, url_host
 from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use
 from slurm_ft.train.runtime.monitors import protection, utilization, weights
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
-from slurm_ft.train.runtime.stopping import ending, holdings, nccl_errors
+from slurm_ft.train.runtime.stopping import holdings, nccl_errors
+from slurm_ft.train.runtime.stopping.wrapped_training import WrappedTraining
 from slurm_ft.train.world import wandb_runs
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
@@ -77,20 +77,13 @@ def _report_activity(command: Any) -> None:
 
 def _announce(channel: progress.Channel) -> None:
     """Tells the agent that this process has the hooks, and later that it is the one that trains."""
-    pid = os.getpid()
+    wrapped = WrappedTraining(channel) if attachment.wrapped else None
 
     def claim() -> None:
         attachment.claim()
         channel.send("attached", trains=True)
-        is_forked = os.getpid() != pid  # its parent judges it, and may end it without notice, as a Pool does
-        if attachment.wrapped and not is_forked:  # the wrapper's exit code may hide a failure
-            channel.send("wrapped_training", running=True)
-            ending.succeeded.subscribe(report_success)
-            exit_patches.before_direct_exit(report_success)
-
-    def report_success() -> None:
-        channel.send("wrapped_training", running=False)
-        channel.flush()
+        if wrapped is not None:
+            wrapped.begin()
 
     channel.send("attached", wrapped=attachment.wrapped)
     channel.call_on_training(claim)

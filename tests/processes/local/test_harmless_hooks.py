@@ -65,3 +65,23 @@ def test_script_succeeds_at_once(run, name):
     (run.folder / "train.py").write_text(PRELUDE + SCRIPTS[name])
     code, log = run.start(command=["sh", "-c", f"{PYTHON} train.py"]).ended()
     assert (code, len(run.attempts(0))) == (0, 1), log
+
+
+KILLED_FORK = """
+def train_and_die():
+    train()
+    if os.environ["SLURM_FT_ATTEMPT"] == "1":
+        os.kill(os.getpid(), 9)
+
+child = multiprocessing.get_context("fork").Process(target=train_and_die)
+child.start()
+child.join()
+"""
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize(("end", "attempts"), [("assert child.exitcode == 0", 2), ("os._exit(0)", 1)])
+def test_only_its_parent_can_excuse_a_fork_that_dies_behind_a_wrapper(run, end, attempts):
+    (run.folder / "train.py").write_text(PRELUDE + KILLED_FORK + end)
+    code, log = run.start(command=["sh", "-c", f"{PYTHON} train.py; {PYTHON} -c pass"]).ended()
+    assert (code, len(run.attempts(0))) == (0, attempts), log

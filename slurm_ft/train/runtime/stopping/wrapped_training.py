@@ -1,0 +1,48 @@
+"""Reports the start and the success of a training whose wrapper may hide its exit code.
+
+The agent's side is agent/wrapped_trainings.py. Needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Callable
+
+from slurm_ft.train.patches import exits
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.stopping import ending
+
+
+class WrappedTraining:
+    """Belongs to a process behind a wrapper, and to its forked children.
+
+    A child that trains may be ended without notice, as in a Pool. So its parent's success also counts as the child's.
+    The success of any other process does not, or a later command of the wrapper would hide the failure.
+    """
+
+    def __init__(self, channel: progress.Channel) -> None:
+        self._channel = channel
+        self._parent = os.getpid()
+        self._child_has_trained = mmap.mmap(-1, 1)  # a flag that is shared across forks
+        _on_success(self._report_for_child)
+
+    def begin(self) -> None:
+        """Reports that this process trains."""
+        if os.getpid() != self._parent:
+            self._child_has_trained[0] = True
+        self._channel.send("wrapped_training", running=True)
+        _on_success(self._report_success)
+
+    def _report_for_child(self) -> None:
+        if os.getpid() == self._parent and self._child_has_trained[0]:
+            self._report_success()
+
+    def _report_success(self) -> None:
+        self._channel.send("wrapped_training", running=False)
+        self._channel.flush()
+
+
+def _on_success(callback: Callable[[], None]) -> None:
+    ending.succeeded.subscribe(callback)
+    exits.before_direct_exit(callback)

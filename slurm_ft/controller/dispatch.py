@@ -221,7 +221,7 @@ class Dispatcher:
             "type": "alive",
             "got": self._on_disk.get(peer.key, 0),
             "left_out": self.training.progress.is_left_out(replica),
-            "replica_0": None if replica.state is State.TRAINING else self.training.progress.replica_0(state),
+            "replica_0": None if replica.committed is not None else self.training.progress.replica_0(state),
         }
         if heartbeat.get("replica_use") and self.layout.settled:
             ack["layout_settled"] = True

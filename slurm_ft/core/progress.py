@@ -235,7 +235,7 @@ class RunProgress:
         return len(self.of(replica.id).idle_nodes) == len(replica.hosts) and replica.state in RANKS_RUN
 
     def replica_0(self, state: RunState) -> Literal["awaited", "lost"] | None:
-        """Returns what a new training can expect of replica 0, or None once that has a Manager or a peer has trained.
+        """Returns what a new training can expect of replica 0, or None once that has a Manager or a peer trains.
 
         A run that stops does not go on without it, because the next job would resume from the others' weights.
         """
@@ -243,7 +243,9 @@ class RunProgress:
         has_manager = self.of(first.id).member is not None and first.state in RANKS_RUN
         if has_manager or self.is_outside_training(first):
             return None
-        if any(replica.committed is not None for replica in state.replicas):
+        # A replica that is down keeps its last commit, although the training may be lost and begin again.
+        live_commits = (replica.committed is not None and replica.state in RANKS_RUN for replica in state.replicas)
+        if state.training_is_finished or (state.uses_torchft and any(live_commits)):
             return None
         return "awaited" if first.state in ACTIVE or state.stop else "lost"
 

@@ -7,9 +7,10 @@ pytest.importorskip("torchft")
 from slurm_ft.core.events import Kind
 from slurm_ft.core.startups import StartupActivity
 from slurm_ft.train.replicas.optimizer.initial_weights import NOT_COMING
+from slurm_ft.train.runtime import progress
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.replicas.search import FOR_GOOD, Plan, play
-from tests.simulations.virtual.replicas.training import Delay, Script, with_policy
+from tests.simulations.virtual.replicas.training import Delay, Script, Training, with_policy
 
 LIMIT = 50.0
 """Ten times the timeout of a collective, which is 5 s with the simulation's short timeouts."""
@@ -42,6 +43,21 @@ def test_the_first_step_includes_a_late_replica_0(replicas, loading, compiling):
     assert not cluster.events(Kind.COMMIT, committed=False)
     assert not cluster.events(Kind.RANK_FAILED)
     assert not warnings(cluster)
+
+
+def test_a_step_that_is_reported_before_the_first_quorum_does_not_end_the_wait(monkeypatch):
+    delay = Training.delay
+
+    def delay_and_report(training, step, in_passes=False):
+        taken = delay(training, step, in_passes)
+        if step == 0 and not in_passes:
+            progress.report(step=1)
+        return taken
+
+    monkeypatch.setattr(Training, "delay", delay_and_report)
+    cluster = cluster_of(70.0)
+    assert sorted(vote.replica for vote in first_commits(cluster)) == [0, 1, 2]
+    assert cluster.attempts() == [1, 1, 1]
 
 
 def test_the_waiting_replicas_are_not_hung(monkeypatch):

@@ -20,6 +20,8 @@ def test_simulations_with_new_seeds(batch, search_seed, tmp_path):
     assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"
 
 
+@pytest.mark.timeout(3600)  # 500 seeds take 30 minutes with half of a busy core
 def test_one_history_with_new_seeds(search_seed):
     pytest.importorskip("torchft")
+    faulthandler.cancel_dump_traceback_later()
     assert python("-m", "tests.simulations.virtual.replicas.search", str(search_seed), "500") == 0

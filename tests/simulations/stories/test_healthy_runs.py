@@ -69,6 +69,7 @@ def test_long_skew_after_a_shared_pause_costs_a_heal_but_no_restart(loop, in_pas
     assert (training.cluster.attempts(), heals(training)) == ([1, 1, 1], [1])
 
 
+@pytest.mark.usefixtures("exact_seed")
 def test_pause_that_begins_before_the_peer_has_started_costs_nothing():
     delays = Delay(1, 0, 2.0), Delay(0, 4, 1151.0), Delay(1, 4, 1131.0)
     training = run(*delays, replicas=2, steps=9, step_seconds=0.2)
@@ -160,6 +161,7 @@ def test_replica_0_that_heals_in_the_last_step_is_not_stopped_before_its_report(
     assert training.code == 0
 
 
+@pytest.mark.usefixtures("exact_seed")
 def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
     training = play(10200870, without_faults(10200870, draw(10200870)))
     (stopped,) = (attempt for attempt in training.judge.attempts.values() if attempt.replica == 2)
@@ -167,6 +169,7 @@ def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
     assert not training.cluster.events(Kind.RANK_FAILED)
 
 
+@pytest.mark.usefixtures("exact_seed")
 def test_late_starters_finish_together_if_the_quorum_needs_both():
     training = play(10300326, without_faults(10300326, draw(10300326)))
     assert "own_writer_repeats" in training.judge.exempted

@@ -46,6 +46,7 @@ def test_the_test_of_a_pair_ends_when_one_side_has_an_error():
     assert max(training.judge.stalls()) < 20
 
 
+@pytest.mark.usefixtures("exact_seed")
 def test_the_only_donor_saves_when_its_link_fails_during_a_heal():
     training = play(868_111_961, plan_of(868_111_961))
     errors = [event.data["error"] for event in training.cluster.events(Kind.TORCHFT_ERROR, 0)]

@@ -42,6 +42,13 @@ def test_random_faults(seed):
     assert torch.is_grad_enabled(), "the story has left autograd off for later tests"
 
 
+@pytest.mark.usefixtures("exact_seed")
+def test_a_link_that_dies_before_the_first_report_costs_no_update():
+    """The job ends with 1, because the settings may be wrong. The next one finds the state."""
+    loop = play(590_612_351, draw(590_612_351))
+    assert loop.judge.resumes[-1] == 1
+
+
 @pytest.mark.parametrize("skips", range(22, 34))
 def test_survivors_save_one_instant_wherever_a_rank_dies(skips):
     assert resumes(replace(DDP, nodes=3, steps=5), Strike("kill rank", "begins update 4", skips)) in ([3], [4])

@@ -43,6 +43,7 @@ def test_random_loops_and_faults(seed):
     play(seed, draw(seed + seed_offset()))
 
 
+@pytest.mark.usefixtures("exact_seed")
 def test_a_retry_among_healed_replicas_applies_no_work_of_the_delay():
     """Replica 1 loses its donor in the sync step of its heal, and heals that donor in the retry."""
     training = play(9_500_609, plan_of(9_500_609))
@@ -52,9 +53,10 @@ def test_a_retry_among_healed_replicas_applies_no_work_of_the_delay():
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_peers_do_not_wait_while_a_restarted_replica_compiles(loop):
-    cluster = run(loop, Strike("kill rank", "begins step 2", host="node1"), steps=11, compile_seconds=8.0)
+    strike = Strike("kill rank", "begins step 6", host="node1")  # late starters have joined by then
+    cluster = run(loop, strike, steps=15, compile_seconds=8.0)
     assert cluster.events(Kind.COMMIT, 1, attempt=2, committed=True)
-    assert max(seconds_between_commits(cluster, first_step=2)) < 1.5 * INTERVAL_SECONDS
+    assert max(seconds_between_commits(cluster, first_step=6)) < 1.5 * INTERVAL_SECONDS
 
 
 @pytest.mark.parametrize("loop", LOOPS)

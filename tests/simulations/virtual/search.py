@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from slurm_ft.core.events import Kind
-from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_FAILED, EXIT_PERMANENT, EXIT_TRY_AGAIN
 from tests.simulations.virtual.faults import Faults, Strike
 from tests.simulations.virtual.keep_loop import KeepLoop, Script, keeping
 
@@ -105,6 +105,12 @@ def _is_crash_loop(loop: KeepLoop) -> bool:
     return 3 in Counter(attempts.values()).values()
 
 
+def _network_has_never_worked(loop: KeepLoop) -> bool:
+    """Returns whether no node has reached another since before the first report. Wrong settings look the same."""
+    has_reported = any(event.data.get("train_step") for event in loop.cluster.events(Kind.RANK_FAILED))
+    return bool(loop.cluster.events(Kind.NETWORK_TESTED, all_fail=True)) and not has_reported
+
+
 def run_to_the_end(loop: KeepLoop) -> list[int]:
     """Resubmits the run until it has finished. Returns the exit code of each job."""
     cluster = loop.cluster
@@ -122,6 +128,7 @@ def run_to_the_end(loop: KeepLoop) -> list[int]:
             return codes
         may_go_on = codes[-1] in (STOPPED, EXIT_TRY_AGAIN) or loop.sick  # another fault may have taken the spare
         may_go_on = may_go_on or (codes[-1] == EXIT_PERMANENT and _is_crash_loop(loop))
+        may_go_on = may_go_on or (codes[-1] == EXIT_FAILED and _network_has_never_worked(loop))
         assert may_go_on and len(codes) < MAX_JOBS, f"the jobs end with {codes}"
         cluster.until(lambda: not any(fault.is_active for fault in loop.judge.faults), within=JOB_SECONDS)
         loop.sick.clear()

@@ -6,6 +6,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
+from slurm_ft.controller.agents import UNREACHABLE_TIMEOUT
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Lighthouse
 from tests.simulations.virtual import faults
@@ -115,7 +116,8 @@ def test_peers_outlast_an_evaluation_that_hangs(replicas):
 @pytest.mark.parametrize("kind", ["kill rank", "kill node"])
 def test_replica_that_dies_in_its_evaluation_is_left_at_once(kind, monkeypatch):
     training = run(EVALUATION._replace(replica=2), strikes=strike_during_hold(monkeypatch, kind, "node2"))
-    assert STRIKE_AFTER < longest_stall(training) < STRIKE_AFTER + 3
+    limit = UNREACHABLE_TIMEOUT + 1 if kind == "kill node" else 3
+    assert STRIKE_AFTER < longest_stall(training) < STRIKE_AFTER + limit
 
 
 def test_hang_after_an_evaluation_is_not_awaited_for_as_long():

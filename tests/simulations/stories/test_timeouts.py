@@ -44,7 +44,7 @@ def test_frozen_node_is_replaced_by_a_spare():
 
 def test_frozen_node_is_used_again_if_there_is_no_spare():
     with training(3, 2) as cluster:
-        frozen = cluster.kernel.living(host="node1")
+        frozen = cluster.kernel.living("agent", "rank", host="node1")  # a deputy there has a job step of its own
         cluster.signal(signal.SIGSTOP, host="node1")
         cluster.trains(1, attempt=2)
         assert "no heartbeat" in cluster.events(Kind.AGENT_LOST, 1)[0].data["what"]

@@ -217,11 +217,12 @@ class Dispatcher:
     def _acknowledgement(self, peer: Peer, replica: Replica, heartbeat: protocol.Heartbeat) -> protocol.Ack:
         """Builds the reply to a heartbeat, which also tells the agent about the rest of the run."""
         state = self.supervisor.state
+        trains = replica.state is State.TRAINING and replica.committed is not None
         ack: protocol.Ack = {
             "type": "alive",
             "got": self._on_disk.get(peer.key, 0),
             "left_out": self.training.progress.is_left_out(replica),
-            "replica_0": None if replica.committed is not None else self.training.progress.replica_0(state),
+            "replica_0": None if trains else self.training.progress.replica_0(state),
         }
         if heartbeat.get("replica_use") and self.layout.settled:
             ack["layout_settled"] = True

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
 from slurm_ft.wire.protocol import Packet
 
@@ -10,19 +12,22 @@ class WrappedTrainings:
     """Follows the packets of one attempt. A process behind a wrapper says when it starts to train and when it succeeds.
 
     Only a rank's latest training counts, so a wrapper may retry. It may also ignore a failure after the training loop.
+    A forked child's success ends only its own training, and its parent's success ends all.
     """
 
     def __init__(self) -> None:
-        self._running: set[int] = set()
+        self._running: dict[int, set[int]] = defaultdict(set)  # by rank, the `child` of each training
         self._after_loop: set[int] = set()
 
     def observe(self, rank: int, packet: Packet) -> None:
         kind = packet.get("type")
         if kind == "wrapped_training" and packet.get("running"):
-            self._running.add(rank)
+            self._running[rank].add(packet.get("child", 0))
             self._after_loop.discard(rank)
+        elif kind == "wrapped_training" and packet.get("child"):
+            self._running[rank].discard(packet["child"])
         elif kind == "wrapped_training":
-            self._running.discard(rank)
+            self._running[rank].clear()
         elif kind == "progress" and packet.get("phase") == AFTER_TRAINING:
             self._after_loop.add(rank)
         elif kind == "progress" and packet.get("phase") == TRAIN:
@@ -30,4 +35,4 @@ class WrappedTrainings:
 
     def has_died(self, rank: int) -> bool:
         """Returns whether the training of a rank was cut short, given that its process has exited."""
-        return rank in self._running and rank not in self._after_loop
+        return bool(self._running[rank]) and rank not in self._after_loop

@@ -35,6 +35,7 @@ class WrappedTraining(_Packet):
     """A training behind a wrapper script has started, or has succeeded."""
 
     running: bool
+    child: int  # the sender's PID if it is a fork of the wrapper's process, and otherwise 0
 
 
 class Crashed(_Packet):

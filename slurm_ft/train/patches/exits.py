@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Callable
@@ -17,12 +18,14 @@ def before_direct_exit(callback: Callable[[], None]) -> None:
     def watch(name: str) -> None:
         original = getattr(os, name)
 
+        @functools.wraps(original)
         def leave(*args: Any, **kwargs: Any) -> Any:
             has_failed = name == "_exit" and any([*args, *kwargs.values()])
             if os.getpid() == pid and not has_failed:
                 callback()
             return original(*args, **kwargs)
 
+        leave.__module__ = "os"  # pickle finds a function by this name
         replace("exits", os, name, leave)
 
     for name in ("_exit", "execv", "execve"):  # the other exec functions call these

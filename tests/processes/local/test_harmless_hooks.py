@@ -23,7 +23,7 @@ SCRIPTS = {
     "data of a package before its import": "assert pkgutil.get_data('torch', 'version.py')",
     "pickled functions": """
 import torch
-for function in (torch.load, torch.save, torch.manual_seed, torch.distributed.init_process_group):
+for function in (torch.load, torch.save, torch.manual_seed, torch.distributed.init_process_group, os._exit):
     assert pickle.loads(pickle.dumps(function)) is function
 """,
     "deleted working directory": """
@@ -73,9 +73,10 @@ def train_and_die():
     if os.environ["SLURM_FT_ATTEMPT"] == "1":
         os.kill(os.getpid(), 9)
 
-child = multiprocessing.get_context("fork").Process(target=train_and_die)
-child.start()
-child.join()
+child, sibling = (multiprocessing.get_context("fork").Process(target=each) for each in (train_and_die, train))
+for process in (child, sibling):
+    process.start()
+    process.join()
 """
 
 

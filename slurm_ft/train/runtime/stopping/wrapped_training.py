@@ -29,17 +29,22 @@ class WrappedTraining:
 
     def begin(self) -> None:
         """Reports that this process trains."""
-        if os.getpid() != self._parent:
+        if self._child:
             self._child_has_trained[0] = True
-        self._channel.send("wrapped_training", running=True)
+        self._channel.send("wrapped_training", running=True, child=self._child)
         _on_success(self._report_success)
 
+    @property
+    def _child(self) -> int:
+        """The PID of this process if it is a forked child, and otherwise 0."""
+        return 0 if os.getpid() == self._parent else os.getpid()
+
     def _report_for_child(self) -> None:
-        if os.getpid() == self._parent and self._child_has_trained[0]:
+        if not self._child and self._child_has_trained[0]:
             self._report_success()
 
     def _report_success(self) -> None:
-        self._channel.send("wrapped_training", running=False)
+        self._channel.send("wrapped_training", running=False, child=self._child)
         self._channel.flush()
 
 

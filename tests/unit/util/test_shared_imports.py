@@ -48,6 +48,7 @@ ALLOWED = {
     "hashlib",
     "hmac",
     "json",
+    "mmap",
     "numbers",
     "pkgutil",
     "resource",

@@ -193,7 +193,6 @@ def test_rank_that_freezes_while_it_waits_for_a_quorum_is_restarted():
     assert incidents(training) == [(0, "hang", "healed")]
 
 
-@pytest.mark.usefixtures("exact_seed")
 def test_replicas_that_hang_together_after_the_end_are_stopped_together():
     """A new controller does not know that the peers have waited for them."""
     cluster = play(9_500_694, plan_of(9_500_694)).cluster

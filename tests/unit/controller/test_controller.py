@@ -70,6 +70,24 @@ def test_agent_is_resynchronized_after_a_lost_message(tmp_path: Path, attempt: i
     assert server.sent == [answer]
 
 
+@pytest.mark.parametrize(
+    ("state", "committed", "outlook"),
+    [(State.TRAINING, 7, None), (State.TRAINING, None, "awaited"), (State.CLEARING, 7, "awaited")],
+    ids=["trains", "has only reported a step", "restarts after the training was lost"],
+)
+def test_only_a_replica_with_a_live_commit_is_not_told_to_await_replica_0(tmp_path, state, committed, outlook):
+    server = FakeServer()
+    replies = []
+    server.send = lambda peer, message: replies.append(message)
+    controller = make_controller(tmp_path, server)
+    peer = Replica(1, ("local1",), state=state, attempt=1, step=1, pid=1, committed=committed)
+    controller.supervisor.state = RunState((Replica(0, ("local0",)), peer), uses_torchft=True)
+    controller.peers.add(b"agent", Peer(1, 1, 0, "local1", time.monotonic()))
+    controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 1, "told": 0})
+    controller.dispatcher.send_acks()
+    assert [reply["replica_0"] for reply in replies] == [outlook]
+
+
 def test_notifying_many_survivors_does_not_delay_the_restart(tmp_path: Path) -> None:
     server = FakeServer()
     controller = make_controller(tmp_path, server)

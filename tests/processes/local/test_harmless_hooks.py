@@ -7,7 +7,7 @@ from tests.processes.local.running import PYTHON
 pytest.importorskip("torch")
 
 PRELUDE = """
-import multiprocessing, os, pickle, pkgutil, tempfile, time
+import multiprocessing, os, pickle, pkgutil, tempfile, threading, time
 from pathlib import Path
 
 def train(steps=3):
@@ -46,6 +46,15 @@ trained = multiprocessing.Event()
 with multiprocessing.get_context("fork").Pool(1) as pool:
     pool.apply_async(train_and_stay)
     trained.wait()
+""",
+    "training in a thread that outlives the main thread": """
+import torch, torch._dynamo  # they register exit handlers, which Python refuses once the main thread has ended
+
+def train_later():
+    threading.main_thread().join()
+    train()
+
+threading.Thread(target=train_later).start()
 """,
     "fork while another thread reports": """
 from slurm_ft.train.runtime import progress

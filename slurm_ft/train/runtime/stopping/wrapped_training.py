@@ -19,13 +19,17 @@ class WrappedTraining:
 
     A child that trains may be ended without notice, as in a Pool. So its parent's success also counts as the child's.
     The success of any other process does not, or a later command of the wrapper would hide the failure.
+
+    Two failures stay hidden, as under torchrun: an error that a pool catches in a child, which then exits with code 0,
+    and the death of a thread that trains after the main thread has returned.
     """
 
     def __init__(self, channel: progress.Channel) -> None:
         self._channel = channel
         self._parent = os.getpid()
         self._child_has_trained = mmap.mmap(-1, 1)  # a flag that is shared across forks
-        _on_success(self._report_for_child)
+        self._has_succeeded = False
+        _on_success(self._end)
 
     def begin(self) -> None:
         """Reports that this process trains."""
@@ -33,13 +37,17 @@ class WrappedTraining:
             self._child_has_trained[0] = True
         self._channel.send("wrapped_training", running=True, child=self._child)
         _on_success(self._report_success)
+        has_outlived_main_thread = self._has_succeeded and not self._child
+        if has_outlived_main_thread:  # no further success will be published
+            self._report_success()
 
     @property
     def _child(self) -> int:
         """The PID of this process if it is a forked child, and otherwise 0."""
         return 0 if os.getpid() == self._parent else os.getpid()
 
-    def _report_for_child(self) -> None:
+    def _end(self) -> None:
+        self._has_succeeded = True
         if not self._child and self._child_has_trained[0]:
             self._report_success()
 

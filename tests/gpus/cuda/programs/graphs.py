@@ -4,6 +4,8 @@ import copy
 import os
 import signal
 import sys
+import time
+from pathlib import Path
 
 import torch
 from torch.nn.functional import mse_loss
@@ -19,10 +21,20 @@ inputs = torch.randn(STEPS * 32, 8)
 targets = inputs.sum(1, keepdim=True)
 
 
+def wait_for_replica_1():
+    """Otherwise replica 0 could finish alone. --min-replicas=2 would prevent that too, but also the takeover."""
+    ready = Path("replica_1_is_ready")
+    if os.environ["SLURM_FT_REPLICA"] == "1":
+        ready.touch()
+    while not ready.exists():
+        time.sleep(0.01)
+
+
 def train_graphed_callable():
     graphed = torch.cuda.make_graphed_callables(model, (torch.zeros(16, 8, device="cuda"),))
     optimizer = ReplicatedOptimizer(graphed, torch.optim.SGD(model.parameters(), lr=0.05))
     loader = GlobalBatchLoader(torch.utils.data.TensorDataset(inputs, targets), 16, optimizer, shuffle=False)
+    wait_for_replica_1()
     for step in optimizer.steps(STEPS):
         if step >= 5 and (os.environ["SLURM_FT_REPLICA"], os.environ["SLURM_FT_ATTEMPT"]) == ("1", "1"):
             os.kill(os.getpid(), signal.SIGKILL)

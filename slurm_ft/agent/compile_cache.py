@@ -29,7 +29,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
-from slurm_ft.util import secrets
+from slurm_ft.util import lookup, secrets
 from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.io_thread import IOThread
 
@@ -116,12 +116,12 @@ class CompileCache:
 
     def unpack(self) -> None:
         """Extracts the missing files, each atomically and after verifying its checksum."""
-        if not self._archive.exists():
+        if not lookup.exists(self._archive):
             return
         with open(self._archive, "rb", opener=open_shared) as file, zipfile.ZipFile(file) as archive:
             for entry in archive.infolist():
                 target = Path(os.path.normpath(self.folder / entry.filename))
-                if target.is_relative_to(self.folder) and not target.exists():
+                if target.is_relative_to(self.folder) and not lookup.exists(target):
                     with _temporary(target) as temporary:
                         temporary.write_bytes(archive.read(entry))
                         temporary.replace(target)
@@ -144,7 +144,7 @@ class CompileCache:
 
     def _list(self) -> Listing:
         listing = {}
-        for path in self.folder.rglob("*"):
+        for path in lookup.glob(self.folder, "**/*"):
             with contextlib.suppress(FileNotFoundError):
                 info = path.lstat()
                 if stat.S_ISREG(info.st_mode) and not path.name.endswith(("lock", ".tmp")):

@@ -27,7 +27,7 @@ from slurm_ft.agent.ranks import Ranks, record_start_failure
 from slurm_ft.errors import EXIT_USAGE
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.train.runtime.progress import PACKET_BYTES
-from slurm_ft.util import procfs
+from slurm_ft.util import lookup, procfs
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.processes import MAX_DESCRIPTORS, find_host_pid, open_log
 from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
@@ -248,11 +248,11 @@ def _create_logs(task: RankPlan, plans: Sequence[RankPlan]) -> dict[int, RankPla
     """
     by_rank = {}
     for plan in plans:
-        if plan.log.is_symlink():
+        if lookup.is_symlink(plan.log):
             plan.log.unlink()
-        if plan.local_rank == 0 and not plan.log.exists():
+        if plan.local_rank == 0 and not lookup.exists(plan.log):
             with contextlib.suppress(OSError):
                 plan.log.symlink_to(task.log.name)
         open_log(plan.log).close()
-        by_rank[plan.rank] = replace(plan, log=task.log) if plan.log.is_symlink() else plan
+        by_rank[plan.rank] = replace(plan, log=task.log) if lookup.is_symlink(plan.log) else plan
     return by_rank

@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from slurm_ft.run_folder import linked_files
+from slurm_ft.util import lookup
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.io_thread import IOThread
@@ -54,7 +55,7 @@ class LighthouseProxy:
 
     async def start(self) -> str | None:
         """Starts listening. Returns the URL for the ranks, or None if the run has no Lighthouse."""
-        if not retry(refreshed(self._address_file).exists):
+        if not retry(lookup.exists, refreshed(self._address_file)):
             return None
         self._last_address = retry(self._read_address).strip()
         self._server = await asyncio.start_server(self._forward, "127.0.0.1", 0)

@@ -9,6 +9,7 @@ from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import array_warning, job_of, running_job
+from slurm_ft.util import lookup
 
 
 @common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))
@@ -24,7 +25,7 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     status = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
     if status.ended is not None and not control.pending_job(paths, status):
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
-        if paths.mesh.exists() and (job := running_job(paths, status)):  # it may have other meshes
+        if lookup.exists(paths.mesh) and (job := running_job(paths, status)):  # it may have other meshes
             common.print_message(f"its job still holds the nodes; `scancel {job}` ends it")
         return
     if status.never_ran:

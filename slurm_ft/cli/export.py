@@ -12,7 +12,7 @@ from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import runs
 from slurm_ft.train.patches.versions import naming_newer_titan, titan_conflict
-from slurm_ft.util import garbage
+from slurm_ft.util import garbage, lookup
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.own_python import user_path
 
@@ -34,13 +34,13 @@ def export_command(source: str, output: Path, dtype: str | None, runs_folder: st
     SOURCE is a checkpoint's folder, or a run, which stands for its newest complete checkpoint. The run may still be
     training. The command needs the run's version of torchtitan, and no GPU.
     """
-    if output.exists() and any(output.iterdir()):
+    if lookup.exists(output) and any(output.iterdir()):
         raise UsageError(f"{output} is not empty", "name a new folder")
     folder = Path(source)
-    if folder.name.startswith("step-") and not folder.exists():
+    if folder.name.startswith("step-") and not lookup.exists(folder):
         hint = "a run keeps only its last checkpoints (--keep-saves); name the run to export the newest"
         raise UsageError(f"there is no checkpoint {folder}", hint)
-    is_checkpoint = folder.is_dir() and not runs.is_run(folder)
+    is_checkpoint = lookup.is_dir(folder) and not runs.is_run(folder)
     run = None if is_checkpoint else runs.find(source, runs_folder).root
     sys.path[:] = user_path()  # from here on, this process needs the libraries and the config that the ranks had
     if not all(map(importlib.util.find_spec, ("torchft", "torchtitan"))):

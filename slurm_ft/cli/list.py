@@ -11,6 +11,7 @@ from slurm_ft.cli import common
 from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import listing, runs
 from slurm_ft.observe.status import describe_queue
+from slurm_ft.util import lookup
 
 
 @common.command("list", examples=("slurm-ft list", "slurm-ft list --runs /shared/runs --json"))
@@ -26,7 +27,7 @@ def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
     """
     folder = Path(runs_folder)
     now = time.time()
-    if not folder.is_dir():
+    if not lookup.is_dir(folder):
         hint = runs.hint_for_elsewhere() or "pass the parent directory of the run folders with --runs"
         raise RunFolderError(f"there is no directory `{folder}`", hint)
     entries = listing.entries(folder, now)

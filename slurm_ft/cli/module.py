@@ -12,6 +12,7 @@ import click
 from slurm_ft import __version__
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
+from slurm_ft.util import lookup
 
 NAME = "slurm-ft"
 WHATIS = "fault-tolerant PyTorch training inside one Slurm allocation"
@@ -82,7 +83,7 @@ def own_prefix() -> str:
     """Returns this installation's prefix: the one from scripts/install_centre, or the Python environment."""
     environment = Path(sys.prefix)
     parent = environment.parent
-    return str(parent if (parent / "bin" / "slurm-ft").exists() else environment)
+    return str(parent if lookup.exists(parent / "bin" / "slurm-ft") else environment)
 
 
 def _whatis(version: str) -> tuple[str, str, str]:

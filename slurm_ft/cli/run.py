@@ -51,6 +51,7 @@ from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
 from slurm_ft.submit.scripts.script import Script, without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import outlast_signal, time_limit_alarm
+from slurm_ft.util import lookup
 
 EPILOG = """\b
 Examples:
@@ -224,7 +225,7 @@ def _enter_folder(folder: _RunFolder, name: str, options: dict[str, Any]) -> Non
         folder.paths.create()
         queue_folder.hand_over(folder.paths, os.environ)
         folder.stage.record(folder.paths, os.environ)
-    if not folder.paths.spec.exists():
+    if not lookup.exists(folder.paths.spec):
         _announce_new_run(folder, name, options)
 
 

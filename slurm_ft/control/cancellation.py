@@ -21,7 +21,7 @@ from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.lease import Claim, held_by_process
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable, cluster_of
-from slurm_ft.util import procfs
+from slurm_ft.util import lookup, procfs
 from slurm_ft.util.syscalls import ProcessHandle
 
 
@@ -110,7 +110,7 @@ def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
     if plan.stop_file:
         control.stop(paths)
         deadline = control.Deadline(control.CANCEL_SETTLE_TIMEOUT)
-        while plan.stop_file.exists() and not deadline.expired_or_wait():
+        while lookup.exists(plan.stop_file) and not deadline.expired_or_wait():
             pass
         if not plan.jobs:
             return "asked its client to stop the mesh"

@@ -25,6 +25,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.saved import entries
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
@@ -63,7 +64,7 @@ def _needs_hooks_to_resume(paths: RunPaths, previous: RunSpec) -> bool:
     if previous.replica.preset.is_set:
         return bool(recorded_checkpoints(paths))
     directory = jit_directory(paths, previous)
-    for entry in filter(None, map(optional.read_journal_entry, directory.glob("*/*"))):
+    for entry in filter(None, map(optional.read_journal_entry, lookup.glob(directory, "*/*"))):
         has_files = any(not each.path.startswith("step:") for each in entry.checkpoints)
         if has_files:
             return True

@@ -27,6 +27,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import is_transient
@@ -144,7 +145,7 @@ class MoveCoordinator:
 def _read_requests(paths: RunPaths) -> list[tuple[Path, dict[str, Any]]]:
     requests = []
     with contextlib.suppress(OSError):
-        for path in sorted(paths.control.glob(paths.replace_request("*").name)):
+        for path in sorted(lookup.glob(paths.control, paths.replace_request("*").name)):
             try:
                 requests.append((path, read_json(path)))
             except RunFolderError as error:

@@ -22,6 +22,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
@@ -52,7 +53,7 @@ def consume_flag(path: Path) -> bool:
 def consume_injections(paths: RunPaths, on_error: Callable[[str], None]) -> Iterator[InjectRequest]:
     """Yields and deletes the pending inject requests. Calls `on_error` with a message for each invalid one."""
     with contextlib.suppress(OSError):
-        for path in sorted(paths.control.glob("*.json")):
+        for path in sorted(lookup.glob(paths.control, "*.json")):
             try:
                 request = _parse(read_json(path))
             except (RunFolderError, UsageError, KeyError, TypeError, ValueError) as error:

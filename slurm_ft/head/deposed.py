@@ -22,6 +22,7 @@ from slurm_ft.run_folder.lease import RENEW, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.views import Preemption
+from slurm_ft.util import lookup
 
 SIGNAL_QUERY_TIMEOUT = 5.0
 
@@ -67,5 +68,5 @@ def _request_stop(paths: RunPaths, spec: RunSpec, signum: int, frame: object) ->
     if signum == signal.SIGTERM and backend_of(spec.cluster).uses_slurm and _slurm_ends_job():
         return  # the new head gets this signal too, and a user's stop would prevent the requeue
     with contextlib.suppress(OSError):
-        if not paths.again.exists():  # otherwise the signal comes from the requeue, and would stop the next job
+        if not lookup.exists(paths.again):  # otherwise the signal comes from the requeue, and would stop the next job
             paths.stop.touch()

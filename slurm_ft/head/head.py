@@ -29,6 +29,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.own_python import own_python
 from slurm_ft.util.storage import retry
 
@@ -185,7 +186,7 @@ class Head:
         if not address:
             return
         file = self._paths.lighthouse
-        if not file.exists() or linked_files.read(file) not in ("", address):
+        if not lookup.exists(file) or linked_files.read(file) not in ("", address):
             linked_files.write(file, address)
 
     def _controller_renews(self) -> bool:

@@ -27,7 +27,7 @@ from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpo
 from slurm_ft.run_folder.lease import Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.util import log_level, secrets
+from slurm_ft.util import log_level, lookup, secrets
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.storage import retry
@@ -38,7 +38,7 @@ def open_run(paths: RunPaths, spec: RunSpec) -> None:
     """Creates the run folder, or checks that `spec` may resume in it. Raises RunFolderError."""
     paths.create()
     check_same_training(paths, spec)
-    if not paths.spec.exists():
+    if not lookup.exists(paths.spec):
         write_json(paths.spec, spec.to_json(), 0o600)  # --env may hold secrets
 
 

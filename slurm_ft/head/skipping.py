@@ -17,6 +17,7 @@ from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 
 class Skip(NamedTuple):
@@ -33,7 +34,7 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
     is_automatic_restart = is_later_link or is_requeued(environ)
     if not is_automatic_restart and other_task is None:
         return None
-    if not is_later_link and paths.paused.exists() and _is_last_run(paths, environ):
+    if not is_later_link and lookup.exists(paths.paused) and _is_last_run(paths, environ):
         return None
     code = outcome.exit_code(paths)
     if not isinstance(code, int):
@@ -53,7 +54,7 @@ def _is_last_run(paths: RunPaths, environ: Mapping[str, str]) -> bool:
     """Returns False if the job's script has gone on to another run, and so has taken this one for finished."""
     stages = job_record.read_own(environ) if "SLURM_JOB_ID" in environ else []
     last = RunPaths(stages[-1].root) if stages else paths
-    return last.root == paths.root and not RunPaths(f"{last.root}.2").session.exists()
+    return last.root == paths.root and not lookup.exists(RunPaths(f"{last.root}.2").session)
 
 
 def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str | None:

@@ -39,7 +39,7 @@ from slurm_ft.submit import slurm_job
 from slurm_ft.submit.job_request import JobRequest
 from slurm_ft.submit.placement import head_address
 from slurm_ft.submit.submitted_run import after_submission
-from slurm_ft.util import private, search_path, secrets
+from slurm_ft.util import lookup, private, search_path, secrets
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_log, write_json
 from slurm_ft.wire.peer_stream import address_towards
@@ -249,7 +249,7 @@ def _await_contact(
     Returns the environment for job steps: the job's, with what its `setup` lines have changed.
     """
     has_ended = JobWatch(RunPaths(request.folder), job.job_id, notify, cluster=job.cluster)
-    while not (tether.was_contacted and refreshed(environ_file).exists()):
+    while not (tether.was_contacted and lookup.exists(refreshed(environ_file))):
         time.sleep(POLL_INTERVAL)
         if has_ended():
             raise _why_no_contact(request.folder / f"{job.job_id}_0_log.err", job)

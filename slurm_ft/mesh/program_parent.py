@@ -22,6 +22,7 @@ from slurm_ft.run_folder.job_record import incarnation
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.batch_script import JOB_ENTRY
 from slurm_ft.submit.submitit_results import write_missing_result
+from slurm_ft.util import lookup
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -63,7 +64,7 @@ def _ensure_result(folder: Path, code: int) -> None:
     Without a result, `job.result()` learns of the end only from Slurm's accounting, and never its cause.
     """
     job = OwnJob(os.environ).id
-    if JobPaths(folder, job_id=job).result_pickle.exists():
+    if lookup.exists(JobPaths(folder, job_id=job).result_pickle):
         return
     may_run_again = code == EXIT_TRY_AGAIN or SlurmClient().is_ending(job)
     if not may_run_again:

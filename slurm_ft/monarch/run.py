@@ -19,6 +19,7 @@ from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 NAME = "monarch"
 
@@ -49,7 +50,7 @@ def _first_free_folder(runs: Path, stem: str, may_exist: bool) -> Path:
     def is_free(folder: Path) -> bool:
         if folder in _taken:
             return False
-        return may_exist or not RunPaths(folder).spec.exists()
+        return may_exist or not lookup.exists(RunPaths(folder).spec)
 
     folder = runs / stem
     number = 1

@@ -25,6 +25,7 @@ from pathlib import Path
 
 from slurm_ft.errors import UsageError
 from slurm_ft.node_records.record import DAY, ID, Record, parse
+from slurm_ft.util import lookup
 from slurm_ft.util.files import write_atomic
 
 USER_FOLDER = re.compile(r"([0-9]{1,10})(?:\.\w+)?")
@@ -122,7 +123,7 @@ def _own_folder(directory: Path) -> Path:
     _make_folder(plain)
     if _is_folder_of(plain, user):
         return plain
-    for folder in sorted(directory.glob(f"{user}.*")):
+    for folder in sorted(lookup.glob(directory, f"{user}.*")):
         if _is_folder_of(folder, user):
             return folder
     folder = Path(tempfile.mkdtemp(prefix=f"{user}.", dir=directory))

@@ -19,6 +19,7 @@ from slurm_ft.core.roles import role_of, with_role
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.observe.text import selected
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 TARGET = re.compile(r"(?P<replicas>[\d,-]+)(?:/(?P<rank>\d{1,6}))?")
 POLL_SECONDS = 0.2
@@ -70,7 +71,7 @@ def available(paths: RunPaths, target: LogTarget | None = None) -> list[Log]:
     replicas = ["*"] if target.replicas is None else target.replicas
     patterns = (f"{replica}/attempt_*/{'*' if target.rank is None else target.rank}.log" for replica in replicas)
     logs = []
-    for path in (path for pattern in patterns for path in (paths.root / "replicas").glob(pattern)):
+    for path in (path for pattern in patterns for path in lookup.glob(paths.root / "replicas", pattern)):
         replica = path.parent.parent.name
         attempt = path.parent.name.removeprefix("attempt_")
         rank = path.stem

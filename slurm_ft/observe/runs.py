@@ -26,6 +26,7 @@ from slurm_ft.observe.text import SELECTOR
 from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable, cluster_of
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
 
 LAST = "last"
@@ -57,11 +58,11 @@ def _created_at(folder: Path) -> float:
 def all_runs(runs: Path) -> list[Path]:
     """Returns the run folders in a directory, newest first."""
     try:
-        folders = [item for item in runs.iterdir() if item.is_dir() and is_run(item)]
+        folders = [item for item in runs.iterdir() if lookup.is_dir(item) and is_run(item)]
     except OSError:
         return []
     # `submit` leaves a link for each job whose script has chosen another folder.
-    links_first = sorted(folders, key=lambda folder: (not folder.is_symlink(), folder.name))
+    links_first = sorted(folders, key=lambda folder: (not lookup.is_symlink(folder), folder.name))
     distinct = {folder.resolve(): folder for folder in links_first}
     return sorted(distinct.values(), key=lambda folder: (_created_at(folder), folder.name), reverse=True)
 
@@ -113,7 +114,7 @@ def _resolve(run: str, runs: Path, environ: Mapping[str, str]) -> Path:
     match = _search_with_records(run, known, environ)
     if match is not None:
         return match
-    if direct.is_dir() and ("/" in run or not known):
+    if lookup.is_dir(direct) and ("/" in run or not known):
         raise RunFolderError(f"`{run}` is not a run folder: it has no run.json", _hint(run, known, runs))
     raise RunFolderError(f"there is no run `{run}` in `{runs}`", _hint(run, known, runs))
 
@@ -196,7 +197,7 @@ def hint_for_elsewhere() -> str | None:
 
 
 def _hint_for_none(runs: Path) -> str:
-    what = "the directory contains no runs" if runs.is_dir() else "the directory does not exist"
+    what = "the directory contains no runs" if lookup.is_dir(runs) else "the directory does not exist"
     return f"{what}; pass a run folder, or set the runs directory with --runs or ${env.RUNS}"
 
 
@@ -230,8 +231,9 @@ def read(paths: RunPaths, now: float) -> RunReading:
         status = with_roles(from_state(read_json(paths.state)), roles_of(paths))
     except RunFolderError as error:
         if not os.path.isfile(paths.events):
-            return RunReading(with_name(RunStatus(t=None), paths), (error.message,) if paths.state.exists() else ())
-        warnings = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
+            errors = (error.message,) if lookup.exists(paths.state) else ()
+            return RunReading(with_name(RunStatus(t=None), paths), errors)
+        warnings = (f"{error.message}: the status is computed from events.jsonl",) if lookup.exists(paths.state) else ()
         return RunReading(with_unlogged_end(_from_events(ledger_of(paths), paths, now), paths), warnings)
     status = with_unlogged_end(_refresh_from_log(status, paths, now), paths)
     return RunReading(with_srun_reasons(_with_reasons(status, paths, now), paths))
@@ -307,7 +309,7 @@ def split_arguments(
             return _as_replica(run, folder)
         with contextlib.suppress(RunFolderError):
             is_elsewhere = not is_run(Path(run)) and found.root.parent != RunPaths(folder).root
-            if is_elsewhere and (find(None, folder).root / "replicas" / run).exists():
+            if is_elsewhere and lookup.exists(find(None, folder).root / "replicas" / run):
                 return None, run
     return run, selector
 
@@ -318,6 +320,6 @@ def _as_replica(argument: str, folder: str | Path) -> tuple[str | None, str | No
         default = find(None, folder)
     except RunFolderError:
         return argument, None  # without a default run, the error has to name the argument
-    if not (default.root / "replicas" / argument).exists():
+    if not lookup.exists(default.root / "replicas" / argument):
         _refuse_queued_job(argument, os.environ)
     return None, argument

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_log
 
 LAUNCHING = "LAUNCHING"
@@ -29,7 +30,7 @@ def with_srun_reasons(status: RunStatus, paths: RunPaths) -> RunStatus:
 
 def _retry_reason(paths: RunPaths, replica: int) -> str | None:
     """Returns why srun is retrying to create the replica's latest job step, or None if it is not retrying."""
-    logs = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
+    logs = list(lookup.glob(paths.step_log(replica, 0).parent, "step_*.log"))
     if not logs:
         return None
     newest = max(logs, key=lambda path: int(path.stem.partition("_")[2] or 0))

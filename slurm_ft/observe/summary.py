@@ -10,6 +10,7 @@ from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 ARGUMENTS_HINT = "correct --resume-args, and submit again with --run-dir. To put them first, end them with `{args}`"
 MAX_REPLICAS = 3
@@ -65,7 +66,7 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
 
     If the run did not record its end, returns the tail of the controller's log instead.
     """
-    if not code and not paths.events.exists():
+    if not code and not lookup.exists(paths.events):
         return []
     ledger = ledger_of(paths)
     warning = lost_events_warning(paths, ledger, code)

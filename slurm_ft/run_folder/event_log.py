@@ -20,7 +20,7 @@ from typing import Protocol, TypeVar
 from slurm_ft import core
 from slurm_ft.core.commits import expand
 from slurm_ft.core.events import Event, Fence, parse
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.coherence import current_stat, refreshed
 from slurm_ft.util.storage import LineFile
 
@@ -249,6 +249,6 @@ def _source_hash(fold: Fold) -> str:
     fold_module = sys.modules[type(fold).__module__]
     directories = {Path(core.__file__).parent, Path(str(fold_module.__file__)).parent}
     digest = hashlib.sha256(sys.version.encode() + Path(__file__).read_bytes())
-    for file in sorted(file for directory in directories for file in directory.glob("*.py")):
+    for file in sorted(file for directory in directories for file in lookup.glob(directory, "*.py")):
         digest.update(file.read_bytes())
     return digest.hexdigest()

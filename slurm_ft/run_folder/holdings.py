@@ -10,6 +10,7 @@ import contextlib
 from pathlib import Path
 from typing import NamedTuple
 
+from slurm_ft.util import lookup
 from slurm_ft.util.json_lines import read_lines
 
 FOLDER = "holdings"
@@ -41,7 +42,7 @@ def holdings_file(run: str, replica: str, attempt: str, rank: str, host: str) ->
 def read_holdings(run: str, replica: int, before: int) -> list[RankHoldings]:
     """Returns the holdings of a replica's attempts before the attempt `before`."""
     found = []
-    for file in Path(run, FOLDER, str(replica)).glob("*"):
+    for file in lookup.glob(Path(run, FOLDER, str(replica)), "*"):
         with contextlib.suppress(OSError, ValueError, TypeError):  # another agent has deleted it, or it is not ours
             attempt, _, host = file.name.split(".", 2)
             if int(attempt) < before:

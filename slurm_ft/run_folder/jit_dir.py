@@ -13,7 +13,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder import jit_files, lease
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.storage import retry
 
@@ -49,8 +49,8 @@ def create_jit_directory(paths: RunPaths, spec: RunSpec) -> None:
 
 def _places(directory: Path) -> list[Path]:
     """Returns the trainings' folders, and the folders in their output directories that stand in for them."""
-    places = [folder for folder in directory.glob("*/*") if folder.is_dir()]
-    for notes in directory.glob(f"*/*/{jit_files.TRAINING_NOTES}"):
+    places = [folder for folder in lookup.glob(directory, "*/*") if lookup.is_dir(folder)]
+    for notes in lookup.glob(directory, f"*/*/{jit_files.TRAINING_NOTES}"):
         with contextlib.suppress(OSError, ValueError):
             places += map(Path, json.loads(read_shared(notes)).get("spare_places", ()))
     return places
@@ -59,7 +59,10 @@ def _places(directory: Path) -> list[Path]:
 def jit_checkpoints(directory: Path) -> list[Path]:
     with contextlib.suppress(OSError):
         spare = (place for place in _places(directory) if directory not in place.parents)
-        return [*directory.rglob("step-*"), *(folder for place in spare for folder in place.glob("step-*"))]
+        return [
+            *lookup.glob(directory, "**/step-*"),
+            *(folder for place in spare for folder in lookup.glob(place, "step-*")),
+        ]
     return []
 
 

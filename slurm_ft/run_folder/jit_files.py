@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.util import durable, private, secrets
+from slurm_ft.util import durable, lookup, private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 
@@ -134,7 +134,7 @@ def writing(place: Path, piece: str) -> Iterator[io.BufferedWriter]:
 
 def write_manifest(place: Path, manifest: Manifest) -> None:
     """Precedes the pieces, because no writer may know which of them is the last."""
-    if (place / manifest.name / MANIFEST).exists():
+    if lookup.exists(place / manifest.name / MANIFEST):
         return
     for folder in manifest.folders:
         private.make_folder(place / folder)
@@ -146,7 +146,7 @@ def read_manifests(places: Iterable[Path]) -> dict[str, Manifest]:
     """Returns the checkpoints that have been begun in any of the places, by name."""
     manifests = {}
     for place in map(refreshed, places):
-        for file in (*place.glob(f"step-*/{COMPLETE}"), *place.glob(f"step-*/{MANIFEST}")):
+        for file in (*lookup.glob(place, f"step-*/{COMPLETE}"), *lookup.glob(place, f"step-*/{MANIFEST}")):
             # Other errors propagate, because training would start over.
             with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
                 fields = json.loads(retry(read_shared, file))
@@ -169,7 +169,7 @@ def is_stored(places: Iterable[Path], manifest: Manifest) -> bool:
 
 
 def folders_in(place: Path) -> list[Path]:
-    return [folder for pattern in FOLDER_PATTERNS for folder in place.glob(pattern)]
+    return [folder for pattern in FOLDER_PATTERNS for folder in lookup.glob(place, pattern)]
 
 
 def withdraw(folder: Path) -> None:
@@ -193,7 +193,7 @@ def finish_if_stored(manifest: Manifest) -> None:
 def finish(newest: Manifest) -> None:
     """Marks a checkpoint as complete in storage, and deletes older ones."""
     for folder in (place / newest.name for place in newest.paths):
-        if (folder / MANIFEST).exists():
+        if lookup.exists(folder / MANIFEST):
             private.write(folder / COMPLETE, json.dumps(newest._asdict()))
     manifests = [newest, *read_manifests(newest.paths).values()]
     needed = {name for manifest in manifests if manifest.recency >= newest.recency for name in manifest.folders}

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 
 LIFETIME = 60 * 24 * 3600.0
 """Seconds after the last start of its job for which a record is kept."""
@@ -124,7 +124,7 @@ def find(job_id: str, environ: Mapping[str, str]) -> JobRecord | None:
     files = list[Path]()
     for directory in directories(environ):
         with contextlib.suppress(OSError):
-            files += directory.glob(pattern)
+            files += lookup.glob(directory, pattern)
     return _newest(sorted(files, key=_modified_at)[-MAX_READS:])
 
 
@@ -165,7 +165,7 @@ def _prune(directory: Path, job_id: str) -> None:
     is_due = job_id.isdecimal() and int(job_id) % PRUNE_EVERY == 0
     if not is_due:
         return
-    for file in directory.glob("*.json"):
+    for file in lookup.glob(directory, "*.json"):
         with contextlib.suppress(OSError):
             if time.time() - file.stat().st_mtime > LIFETIME:
                 file.unlink()

@@ -11,7 +11,7 @@ import itertools
 import os
 from pathlib import Path
 
-from slurm_ft.util import secrets
+from slurm_ft.util import lookup, secrets
 from slurm_ft.util.coherence import refresh_directory
 from slurm_ft.util.files import write_atomic
 
@@ -42,7 +42,7 @@ def read(path: Path) -> str:
 
 def _delete_old_versions(path: Path, current: Path) -> None:
     now = current.stat().st_mtime
-    versions = sorted((file.stat().st_mtime, file) for file in path.parent.glob(f"{path.name}.*"))
+    versions = sorted((file.stat().st_mtime, file) for file in lookup.glob(path.parent, f"{path.name}.*"))
     for (_, file), (replaced_at, _) in itertools.pairwise(versions):
         if now - replaced_at > RETENTION:
             file.unlink()

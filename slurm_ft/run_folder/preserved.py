@@ -27,7 +27,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.util import kept_files, private
+from slurm_ft.util import kept_files, lookup, private
 from slurm_ft.util.coherence import current_stat, refresh_names, refreshed
 from slurm_ft.util.json_lines import append_line, encode_lines, read_lines
 
@@ -102,12 +102,12 @@ class Series:
 
     @property
     def is_abandoned(self) -> bool:
-        return refreshed(self._marker).exists()
+        return lookup.exists(refreshed(self._marker))
 
     @property
     def has_links(self) -> bool:
         refresh_names([str(self._list)])
-        return self._list.exists()
+        return lookup.exists(self._list)
 
     def links(self) -> list[PreservedFile]:
         try:
@@ -173,7 +173,7 @@ class Series:
 
         It omits what a program with an optimizer writes before its first step. That is a cache, not a checkpoint.
         """
-        journals = refreshed(self.folder / "written").glob("*")
+        journals = lookup.glob(refreshed(self.folder / "written"), "*")
         lines = [line for journal in journals for line in read_lines(journal)]
         has_trained = any(line["trained"] for line in lines)
         records = [line for line in lines if "path" in line and line["trained"] == has_trained]
@@ -250,7 +250,7 @@ def delete_old_replaced(run: str | Path, replica: str) -> None:
 
 
 def _series_in(parent: Path) -> list[Series]:
-    folders = [folder for folder in refreshed(parent).glob("*") if folder.name.isdecimal()]
+    folders = [folder for folder in lookup.glob(refreshed(parent), "*") if folder.name.isdecimal()]
     return [Series(folder) for folder in sorted(folders, key=lambda folder: int(folder.name))]
 
 
@@ -275,7 +275,7 @@ def delete_superseded(run: str | Path, replica: str) -> None:
 def finish(run: Path) -> None:
     """Forgets the current series of a run that has succeeded, unless its links are all that is left of a file."""
     with contextlib.suppress(OSError):
-        for replica in Path(run, FOLDER).glob("*"):
+        for replica in lookup.glob(Path(run, FOLDER), "*"):
             series = current_series(run, replica.name)
             if all(os.path.exists(link.path) for link in series.links()):
                 series.delete()

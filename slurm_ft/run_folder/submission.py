@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util import private, secrets
+from slurm_ft.util import lookup, private, secrets
 from slurm_ft.util.files import read_json, write_json
 
 if TYPE_CHECKING:  # ranks read the submission, and import as little as they can
@@ -103,16 +103,16 @@ def _record_prologue(paths: RunPaths) -> None:
     """Records for how long the job's script has run so far. What it has written is no edit (train/world/pins.py)."""
     job_start = os.environ.get("SLURM_JOB_START_TIME", "")  # since Slurm 23.02
     file = paths.pinned / "prologues" / job_start
-    if job_start.isdecimal() and not file.exists():
+    if job_start.isdecimal() and not lookup.exists(file):
         private.make_folder(file.parent)
         private.write(file, str(time.time() - int(job_start)))
 
 
 def _unpin_files(paths: RunPaths) -> None:
     """Lets the new submission read the user's files as they are now (train/world/pins.py)."""
-    if paths.pinned.exists():  # renamed first, because NFS cannot delete a file that a dying rank has open
+    if lookup.exists(paths.pinned):  # renamed first, because NFS cannot delete a file that a dying rank has open
         paths.pinned.rename(paths.pinned.with_name(f"unpinned.{secrets.token_hex(4)}"))
-    for folder in paths.secret.glob("unpinned.*"):
+    for folder in lookup.glob(paths.secret, "unpinned.*"):
         shutil.rmtree(folder, ignore_errors=True)
     paths.pinned.mkdir(mode=0o700, parents=True)
     (paths.pinned / "started").touch(mode=0o600)
@@ -120,6 +120,6 @@ def _unpin_files(paths: RunPaths) -> None:
 
 def read_submission(paths: RunPaths) -> Submission:
     """Returns the current submission. Its ID is "" if no head has started."""
-    fields = read_json(paths.submission) if paths.submission.exists() else {}
+    fields = read_json(paths.submission) if lookup.exists(paths.submission) else {}
     success = fields.pop("success", None)
     return Submission(**fields, success=Success(**success) if success else None)

@@ -28,6 +28,7 @@ from slurm_ft.core.spec import BAD_NODES, HostSpec
 from slurm_ft.core.timeout_settings import SETTINGS, parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.presets import parse_presets
+from slurm_ft.util import lookup
 from slurm_ft.util.spelling import require_known
 from slurm_ft.util.text_files import parse_toml, read_text_file
 from slurm_ft.util.units import parse_duration
@@ -192,7 +193,7 @@ def settings(environ: Mapping[str, str], folder: Path) -> Settings:
 
 def layers(environ: Mapping[str, str], folder: Path) -> Iterator[Layer]:
     """Yields the existing layers, lowest precedence first."""
-    loaded = [read(path) for path in file_paths(environ, folder) if path.is_file()]
+    loaded = [read(path) for path in file_paths(environ, folder) if lookup.is_file(path)]
     name = _site_profile(environ)
     for layer in loaded:
         if layer.profile:
@@ -212,12 +213,12 @@ def file_paths(environ: Mapping[str, str], folder: Path) -> list[Path]:
 def _site_paths(environ: Mapping[str, str]) -> list[Path]:
     site = environ.get(env.SITE)
     if site and not _site_profile(environ):
-        if not Path(site).is_file():
+        if not lookup.is_file(Path(site)):
             raise UsageError(f"there is no site file `{site}` (from ${env.SITE})", _profiles_hint())
         return [Path(site)]
     if root := environ.get(env.ROOT):
         installed = Path(root) / "etc" / "slurm-ft" / "config.toml"
-        if installed.is_file():
+        if lookup.is_file(installed):
             return [installed]
     return [Path(SITE_FILE)]
 

@@ -39,7 +39,7 @@ from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.lease import RENEW
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.job_log import stream_to_job_log
-from slurm_ft.util import log_level
+from slurm_ft.util import log_level, lookup
 from slurm_ft.util.files import read_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.storage import retry
@@ -107,7 +107,7 @@ def supervise_or_wait(paths: RunPaths, location: HeadLocation, spec: RunSpec) ->
     announced = False
     while True:
         claim = retry(leases.newest, paths.lease)
-        same_job = paths.session.exists() and retry(Session.read, paths).job_id == location.job_id
+        same_job = lookup.exists(paths.session) and retry(Session.read, paths).job_id == location.job_id
         if same_job and claim is not None and claim.ended != EXIT_TRY_AGAIN:
             return _stand_by(paths, location, spec)
         if not same_job and claim is not None and claim.ended is not None:

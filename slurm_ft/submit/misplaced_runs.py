@@ -21,6 +21,7 @@ from slurm_ft.errors import SlurmFTError
 from slurm_ft.run_folder import job_record
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.world.pins import Pins
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json, write_json
 
 
@@ -37,12 +38,12 @@ def adopt(root: str, spec: RunSpec, environ: Mapping[str, str], dry_run: bool = 
         submitted = RunPaths(reached[0].root).submitted
         other = RunPaths(f"{reached[0].root}.{len(reached) + 1}")
     with contextlib.suppress(OSError, SlurmFTError):
-        if not submitted.exists() or own.spec.exists():
+        if not lookup.exists(submitted) or lookup.exists(own.spec):
             return root, ""
         previous = previous_spec(other)
         if previous is None:
             return root, ""
-        if other.adopted.exists():
+        if lookup.exists(other.adopted):
             is_same = read_json(other.adopted).get("as") == str(own.root)
         else:
             has_same_command = previous.replica.command == spec.replica.command

@@ -24,6 +24,7 @@ from slurm_ft.errors import EXIT_DONE
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.existing_run import ExistingRun
 from slurm_ft.submit.stages import OWN_FOLDERS, ambiguity, stable_words
+from slurm_ft.util import lookup
 
 
 class FolderChoice(NamedTuple):
@@ -64,7 +65,7 @@ def _existing_runs(root: str, job_id: str) -> list[ExistingRun]:
     runs: list[ExistingRun] = []
     while True:
         paths = _numbered(root, len(runs) + 1)
-        if not paths.session.exists():
+        if not lookup.exists(paths.session):
             return runs
         runs.append(ExistingRun(paths, job_id))
 

@@ -17,6 +17,7 @@ from slurm_ft.launch.local import launcher as local
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.commands import Commands
 from slurm_ft.slurm.hostlist import expand
+from slurm_ft.util import lookup
 
 LOOPBACK = "127.0.0.1"
 
@@ -24,7 +25,7 @@ LOOPBACK = "127.0.0.1"
 def new_job_id(runs: Path, name: str) -> str:
     """Returns a job ID of the form `L<n>` that no run called `name` uses yet."""
     number = os.getpid()
-    while (runs / f"{name}-L{number}").exists():
+    while lookup.exists(runs / f"{name}-L{number}"):
         number += 1
     return f"L{number}"
 

@@ -26,6 +26,7 @@ from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python,
 from slurm_ft.submit.scripts import wrappers
 from slurm_ft.submit.scripts.prologue import ScriptSurroundings
 from slurm_ft.submit.scripts.script import DASHES
+from slurm_ft.util import lookup
 from slurm_ft.util.installation import install_hint
 
 MAX_SOURCE_BYTES = 4 << 20
@@ -103,7 +104,7 @@ def check_dashes(arguments: Iterable[str], origin: str) -> None:
 
 def check_image(image: str) -> None:
     """Raises UsageError if `image` looks like a path but does not exist."""
-    if re.match(r"[./~]|.*\.(sif|sqsh|img)$", image) and not Path(image).exists():
+    if re.match(r"[./~]|.*\.(sif|sqsh|img)$", image) and not lookup.exists(Path(image)):
         raise UsageError(f"there is no image `{image}`", "use an existing file or a URI such as docker://NAME")
 
 
@@ -172,7 +173,7 @@ def _syntax_error(command: Sequence[str], is_certain: bool) -> Iterator[Problem]
         return
     script = Path(path)
     try:
-        if script.suffix == ".py" and script.is_file() and script.stat().st_size <= MAX_SOURCE_BYTES:
+        if script.suffix == ".py" and lookup.is_file(script) and script.stat().st_size <= MAX_SOURCE_BYTES:
             with warnings.catch_warnings(action="ignore"):  # those belong in the program's own log
                 compile(script.read_bytes(), str(script), "exec", dont_inherit=True)
     except SyntaxError as error:

@@ -23,6 +23,7 @@ from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import liveness
 from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
 
 POLL_INTERVAL = 1.0
@@ -45,10 +46,10 @@ def hand_over(paths: RunPaths, environ: Mapping[str, str]) -> None:
     queued = RunPaths(naming.expand(pattern, environ["SLURM_JOB_ID"], environ))
     own_jobs = {environ.get(name) for name in (env.FIRST_JOB, "SLURM_ARRAY_JOB_ID", "SLURM_JOB_ID")}
     with contextlib.suppress(OSError, RunFolderError):
-        if queued.root.resolve() == paths.root.resolve() or queued.spec.exists():
+        if queued.root.resolve() == paths.root.resolve() or lookup.exists(queued.spec):
             return
-        if queued.submitted.exists() and read_json(queued.submitted).get("job_id") in own_jobs:
-            for file in filter(Path.exists, (queued.chain, queued.stop, queued.submitted)):
+        if lookup.exists(queued.submitted) and read_json(queued.submitted).get("job_id") in own_jobs:
+            for file in filter(lookup.exists, (queued.chain, queued.stop, queued.submitted)):
                 shutil.move(file, paths.root / file.name)
             queued.remove_empty()
         if not naming.is_fixed(pattern):  # a link without a job ID in its name could misdirect a later run
@@ -65,7 +66,7 @@ def await_run_folder(queued: RunPaths, job_id: str, submitted_at: float, gone: C
             is_recent = record.t > submitted_at - job_record.CLOCK_TOLERANCE
             if is_recent and record.submit_dir == os.getcwd():  # otherwise it is of another job with this ID
                 return RunPaths(record.stages[0].root)
-        if queued.root.is_symlink():
+        if lookup.is_symlink(queued.root):
             return RunPaths(queued.root.resolve())
         holder = liveness.holder(queued)
         has_started_here = holder and (holder.job_id == job_id or holder.at > submitted_at)

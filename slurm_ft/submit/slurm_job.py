@@ -45,7 +45,7 @@ from slurm_ft.submit.submitted_run import (
     record_submission,
     reserve_run_folder,
 )
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 
 LookAfter = SuperviseRun
 """Compatibility alias: jobs queued by earlier releases unpickle this name."""
@@ -117,7 +117,7 @@ def submit_callable(
 
         def _make_submission_file_text(self, command: str, uid: str) -> str:
             # submitit has just written its pickle with the user's umask, and named it after a UUID.
-            for pickled in request.folder.glob("[0-9a-f]" * 32 + ".pkl"):
+            for pickled in lookup.glob(request.folder, "[0-9a-f]" * 32 + ".pkl"):
                 private.forbid_foreign_writes(pickled)
             return script_for(request, module)
 

@@ -15,6 +15,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import runs
 from slurm_ft.run_folder.event_log import fold_cached, log_size
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 MAX_EARLIER_RUNS = 20
 """How many earlier runs of the same name are read: a sweep may have thousands."""
@@ -35,7 +36,7 @@ def warn_if_name_reused(runs_folder: Path, name: str) -> None:
     """Warns that a new run does not resume an earlier one of the same name that has made progress."""
     pattern = re.compile(rf"{re.escape(name)}-L?\d+")
     named = (folder for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name))
-    earlier_runs = [RunPaths(folder) for folder in named if not folder.is_symlink()]
+    earlier_runs = [RunPaths(folder) for folder in named if not lookup.is_symlink(folder)]
     for paths in earlier_runs[:MAX_EARLIER_RUNS]:
         checkpoints = recorded_checkpoints(paths)
         if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).status.step:

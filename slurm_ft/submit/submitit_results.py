@@ -29,6 +29,7 @@ from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.submitit_files import NO_OUTCOME, RequeueTerms, attempt_result, requeue_marker, terms_file
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
@@ -43,7 +44,7 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
     summary = "\n".join(exit_summary(paths, code))
     if summary:
         print(summary, file=sys.stderr, flush=True)
-    if code == EXIT_TRY_AGAIN and not paths.again.exists():  # a replacement head may have requeued the job
+    if code == EXIT_TRY_AGAIN and not lookup.exists(paths.again):  # a replacement head may have requeued the job
         code = _requeue_or_end(paths, spec, JobPaths(folder, job_id=job_id, task_id=0))
     if code == EXIT_TRY_AGAIN:
         return code
@@ -56,7 +57,7 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
 def _requeue_or_end(paths: RunPaths, spec: RunSpec, first_task: JobPaths) -> int:
     """Requeues the job, unless task 0 was warned and submitit's rules do not allow it. Returns the job's exit code."""
     marker = requeue_marker(attempt_result(first_task.result_pickle))
-    requested = marker.exists()
+    requested = lookup.exists(marker)
     if requested:
         marker.unlink()
     elif warning := _warning(read(paths.events)):
@@ -73,7 +74,7 @@ def _requeue_or_end(paths: RunPaths, spec: RunSpec, first_task: JobPaths) -> int
 def _claim_same_call(paths: RunPaths, first_task: JobPaths, is_preemption: bool) -> bool:
     """Returns whether the call may run again, and counts a time limit against its `max_num_timeout`."""
     file = terms_file(paths.root, first_task.submitted_pickle)
-    if not refreshed(file).exists():
+    if not lookup.exists(refreshed(file)):
         return False
     terms = RequeueTerms(**read_json(file))
     if is_preemption:
@@ -121,10 +122,10 @@ def write_missing_results(folder: str | Path, job_id: str, spec: RunSpec, summar
 
 def write_missing_result(folder: str | Path, job_id: str, task: int, why: str) -> None:
     final = JobPaths(folder, job_id=job_id, task_id=task).result_pickle
-    if final.exists():
+    if lookup.exists(final):
         return
     last = attempt_result(final)
-    if last.exists():
+    if lookup.exists(last):
         os.replace(last, final)
         return
     with temporary_save_path(final) as path:

@@ -17,6 +17,7 @@ from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit.chain import record_chain
+from slurm_ft.util import lookup
 from slurm_ft.util.files import write_json
 
 NODE_LOCAL_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/run")
@@ -55,9 +56,9 @@ def reserve_run_folder(run_dir: str, spec: RunSpec | None = None) -> Iterator[No
         yield
         return
     paths = RunPaths(run_dir)
-    is_new = not paths.root.exists()
+    is_new = not lookup.exists(paths.root)
     paths.create()
-    if spec is not None and paths.spec.exists():
+    if spec is not None and lookup.exists(paths.spec):
         open_run(paths, spec)
     clear_stop(paths)
     try:

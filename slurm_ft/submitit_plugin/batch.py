@@ -20,6 +20,7 @@ from slurm_ft.submit.placement import allocation_placement
 from slurm_ft.submit.submitit_files import run_folder, torchft_marker
 from slurm_ft.submit.submitit_results import finish_submitit_job, write_missing_results
 from slurm_ft.submitit_plugin.environment import THREADS, SlurmFTJobEnvironment
+from slurm_ft.util import lookup
 
 
 def main() -> None:
@@ -43,9 +44,9 @@ def _supervise(paths: RunPaths, placement: HeadLocation, spec: RunSpec, per_node
     if per_node is None:
         return _run(paths, placement, spec)
     marker = torchft_marker(paths.root)
-    if not marker.exists():
+    if not lookup.exists(marker):
         code = _run(paths, placement, spec)
-        must_start_over = code in (EXIT_DONE, EXIT_FAILED) and marker.exists()
+        must_start_over = code in (EXIT_DONE, EXIT_FAILED) and lookup.exists(marker)
         if not must_start_over:
             return code
         shutil.rmtree(paths.root, ignore_errors=True)

@@ -14,6 +14,7 @@ from submitit.slurm.slurm import SlurmJobEnvironment
 
 from slurm_ft import env
 from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, retry_folder, terms_file
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 
 NAME = "slurm_ft"
@@ -36,7 +37,7 @@ class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are skip
         """The call that this attempt runs: the latest that retry.py has stored, or else the submitted one."""
         submitted = Path(super().submitted_pickle)
         try:
-            retries = list(refreshed(_retry_folder(submitted)).glob("*.pkl"))
+            retries = list(lookup.glob(refreshed(_retry_folder(submitted)), "*.pkl"))
         except (FileNotFoundError, KeyError):  # the client may store the pickle after the job has started
             return submitted
         return max(retries, key=lambda file: int(file.stem), default=submitted)

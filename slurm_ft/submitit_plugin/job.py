@@ -13,6 +13,7 @@ from submitit.core.utils import UncompletedJobError
 from submitit.slurm.slurm import SlurmInfoWatcher, SlurmJob
 
 from slurm_ft.submit.submitit_files import NO_OUTCOME, run_folder
+from slurm_ft.util import lookup
 
 if TYPE_CHECKING:
     from slurm_ft.api import Run
@@ -99,7 +100,7 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
         """Maps a started run's status to a Slurm state. Returns None if only Slurm knows, as for a possible requeue."""
         if status.ended is None:
             return "RUNNING" if self._is_supervised() else None
-        if not self.paths.result_pickle.exists():
+        if not lookup.exists(self.paths.result_pickle):
             return None
         return "FAILED" if status.ended else "COMPLETED"
 
@@ -107,12 +108,12 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
         from slurm_ft.observe.liveness import AbandonedCheck
 
         paths = self.run.paths
-        return paths.events.exists() and not AbandonedCheck(paths)()
+        return lookup.exists(paths.events) and not AbandonedCheck(paths)()
 
     def done(self, force_check: bool = False) -> bool:
         if self._sub_jobs:
             return all(job.done(force_check) for job in self._sub_jobs)
-        if self.paths.result_pickle.exists():
+        if lookup.exists(self.paths.result_pickle):
             return True
         if self._is_supervised():
             return False

@@ -19,6 +19,7 @@ from typing import Any
 from slurm_ft.run_folder import preserved
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refresh_names
 
 
@@ -74,7 +75,7 @@ class _ReplacedFiles:
             return
         self._seen.add(file)
         try:
-            if file.is_file() and _may_preserve(file.stat()):
+            if lookup.is_file(file) and _may_preserve(file.stat()):
                 self._preserve(file, in_place)
         except OSError as error:
             warn("not_preserved", f"cannot keep {file} from being overwritten or deleted: {error.strerror}")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 
 
 class RetryFiles:
@@ -28,13 +28,13 @@ class RetryFiles:
         """Records this attempt. Returns whether the job's previous one has ended without a result of the method."""
         requeues = os.environ.get("SLURM_RESTART_COUNT", "0")
         private.make_folder(self._folder)
-        started = [int(file.stem.partition("-")[2]) for file in self._folder.glob(f"{requeues}-*.started")]
+        started = [int(file.stem.partition("-")[2]) for file in lookup.glob(self._folder, f"{requeues}-*.started")]
         (self._folder / f"{requeues}-{self._attempt}.started").touch()
         earlier = [attempt for attempt in started if attempt < self._attempt]
-        return bool(earlier) and not (self._folder / f"{max(earlier)}.pkl").exists()
+        return bool(earlier) and not lookup.exists(self._folder / f"{max(earlier)}.pkl")
 
     def is_claimed(self) -> bool:
-        return self._claim_file.exists()
+        return lookup.exists(self._claim_file)
 
     def try_claim(self) -> bool:
         """Takes the right to call the method. Returns False if another task has it."""
@@ -45,4 +45,4 @@ class RetryFiles:
         return True
 
     def stored_results(self) -> list[Path]:
-        return list(self._folder.glob("*.pkl"))
+        return list(lookup.glob(self._folder, "*.pkl"))

@@ -27,6 +27,7 @@ from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, THREAD
 from slurm_ft.submitit_plugin.tee import Tee
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.torchft import before_manager_init
+from slurm_ft.util import lookup
 
 
 def main() -> None:
@@ -42,7 +43,7 @@ def main() -> None:
     tee = Tee(final.stdout, final.stdout if ONE_LOG in flags else final.stderr)
     if SINGLE_REPLICA in flags:
         marker = torchft_marker(os.environ[env.RUN])
-        if marker.exists():
+        if lookup.exists(marker):
             return
         after_import("torchft.manager", lambda module: _exit_on_manager_init(module, marker, tee))
     _patch_export()
@@ -52,7 +53,7 @@ def main() -> None:
     try:
         process_job(folder)
     except SystemExit:
-        if requeue_marker(outcome).exists():  # submitit's code of -1 would count as an incident
+        if lookup.exists(requeue_marker(outcome)):  # submitit's code of -1 would count as an incident
             sys.exit(128 + signal.SIGTERM)
         raise
     except Exception as error:

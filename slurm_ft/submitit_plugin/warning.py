@@ -28,7 +28,7 @@ from slurm_ft.train.recovery import trigger
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import updates
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
@@ -43,7 +43,7 @@ PATIENCE = 15.0
 
 def share_terms(file: Path, submission: Any, is_writer: bool) -> None:
     """Records the terms of a call, or else takes over the timeouts that the batch step has counted for it since."""
-    if refreshed(file).exists():
+    if lookup.exists(refreshed(file)):
         submission._timeout_countdown = RequeueTerms(**read_json(file)).timeouts_left
     elif is_writer:
         private.make_folder(file.parent)

@@ -22,6 +22,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, without_hints
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import die_with_parent
 
@@ -100,7 +101,7 @@ class ScriptRunner:
         finally:
             _stop(head)
         paths = RunPaths(folder)
-        events = list(commits.expand(read(paths.events))) if paths.events.exists() else []
+        events = list(commits.expand(read(paths.events))) if lookup.exists(paths.events) else []
         error = ""
         if code is None:
             error = f"it has not ended within {self.timeout:g} s"
@@ -155,7 +156,7 @@ def _describe_crash(failure: Mapping[str, Any]) -> str:
 
 def _records(paths: RunPaths) -> list[ScriptRecord]:
     records = []
-    for log in paths.root.glob("replicas/*/attempt_*/*.log"):
+    for log in lookup.glob(paths.root, "replicas/*/attempt_*/*.log"):
         if log.stem.isdigit():
             origin = int(log.parents[1].name), int(log.parent.name.removeprefix("attempt_")), int(log.stem)
             records += [
@@ -165,5 +166,5 @@ def _records(paths: RunPaths) -> list[ScriptRecord]:
 
 
 def _notices(paths: RunPaths) -> list[str]:
-    logs = sorted(paths.root.glob("replicas/**/*.log"))
+    logs = sorted(lookup.glob(paths.root, "replicas/**/*.log"))
     return list(dict.fromkeys(line for log in logs for line in NOTICE.findall(log.read_text(errors="replace"))))

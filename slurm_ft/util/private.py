@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 
 from slurm_ft import env
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.files import write_atomic
 
@@ -44,7 +45,7 @@ def write(path: Path, content: str | bytes, sync: bool = False) -> None:
 
 def forbid_foreign_writes(path: Path) -> None:
     """Makes a file that a library has written, or those in a folder, pass `check`. Others may still read them."""
-    for file in path.glob("*") if os.path.isdir(path) else [path]:
+    for file in lookup.glob(path, "*") if os.path.isdir(path) else [path]:
         with contextlib.suppress(OSError):  # some file systems have no modes
             mode = stat.S_IMODE(file.stat().st_mode)
             if mode & (stat.S_IWGRP | stat.S_IWOTH):
@@ -62,9 +63,9 @@ def open_checked(path: Path) -> io.BufferedReader:
 
 def check(path: Path) -> None:
     """Raises NotPrivate if another user could have written this file, or any file in this folder."""
-    for file in path.rglob("*") if path.is_dir() else [path]:
+    for file in lookup.glob(path, "**/*") if lookup.is_dir(path) else [path]:
         with contextlib.suppress(FileNotFoundError):
-            if not file.is_dir():
+            if not lookup.is_dir(file):
                 _check(file, file.stat())
 
 

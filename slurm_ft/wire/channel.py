@@ -27,6 +27,7 @@ from zmq.utils.monitor import recv_monitor_message
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 from slurm_ft.util.truncation import fit_json
@@ -47,7 +48,7 @@ Outgoing = TypeVar("Outgoing", bound=Mapping[str, object])
 def make_keys(paths: RunPaths) -> None:
     """Creates the run's two key pairs, unless they exist."""
     for name in ("controller", "agent"):
-        if not retry((paths.secret / f"{name}.key_secret").exists):
+        if not retry(lookup.exists, paths.secret / f"{name}.key_secret"):
             previous = os.umask(0o077)
             try:
                 zmq.auth.create_certificates(paths.secret, name)

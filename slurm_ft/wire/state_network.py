@@ -20,6 +20,7 @@ from slurm_ft import env
 from slurm_ft.errors import RunFolderError
 from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, allowed_interfaces, usable_interfaces
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
 
 PEER_TIMEOUT = 10.0
@@ -115,7 +116,7 @@ def _listen(folder: Path, address: str, owner: str) -> None:
 
     threading.Thread(target=serve, name="network probes", daemon=True).start()
     folder.mkdir(parents=True, exist_ok=True)
-    for stale in folder.glob(f"*,{owner}"):
+    for stale in lookup.glob(folder, f"*,{owner}"):
         stale.unlink(missing_ok=True)
     (folder / entry).touch()
 
@@ -128,7 +129,7 @@ def _reaches_a_peer(folder: Path, host: str, enough_failures: int) -> bool:
     pool = ThreadPoolExecutor(PROBES)
     try:
         while time.monotonic() < deadline and len(unreachable) < enough_failures:
-            entries = {path.name for path in folder.glob("*,*") if not path.name.endswith(f",{host}")} - tried
+            entries = {path.name for path in lookup.glob(folder, "*,*") if not path.name.endswith(f",{host}")} - tried
             probes = {pool.submit(_probe, entry): entry for entry in sorted(entries)[-PROBES:]}
             tried.update(probes.values())
             for probe in as_completed(probes):

@@ -11,6 +11,7 @@ import slurm_ft
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import is_python, program_index
+from slurm_ft.util import lookup
 
 DEVICES = {"rocm": ("/dev/kfd", "/dev/dri"), "cuda": ("nvidia.com/gpu=all",)}
 """Podman's `--device` values for each GPU platform: device files for AMD, a Container Device Interface name for
@@ -50,7 +51,7 @@ def collect_binds(spec: RunSpec, root: Path, cwd: Path, scratch: str = "") -> li
 
     user_binds = [Bind.parse(text) for text in spec.replica.binds]
     taken = {"/", *(bind.target for bind in user_binds)}
-    existing = [os.path.normpath(path) for path in candidates if path.exists()]
+    existing = [os.path.normpath(path) for path in candidates if lookup.exists(path)]
     defaults = [path for path in dict.fromkeys(existing) if path not in taken]
     binds = [Bind(path, path) for path in defaults if not _is_nested(path, defaults)]
     package = os.path.dirname(os.path.abspath(slurm_ft.__file__))
@@ -65,7 +66,7 @@ def _find_script(command: Sequence[str], cwd: Path) -> Path | None:
     if index is None:
         return None
     script = cwd / command[index]
-    return script if script.is_file() else None
+    return script if lookup.is_file(script) else None
 
 
 def _is_nested(path: str, others: Sequence[str]) -> bool:
@@ -76,5 +77,5 @@ def _is_nested(path: str, others: Sequence[str]) -> bool:
 def check_sources(binds: Sequence[Bind]) -> None:
     """Raises UsageError if the source of a bind mount does not exist."""
     for bind in binds:
-        if not Path(bind.source).exists():
+        if not lookup.exists(Path(bind.source)):
             raise UsageError(f"bind source `{bind.source}` does not exist on this node")

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.agent.containers.binds import DEVICES, Bind
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json, write_json
 
 CONFIG = "config.json"
@@ -23,10 +24,10 @@ def root_binds(root: Path, target: Path) -> list[Bind]:
     Slurm 22.05 ignores the configured root path and looks inside the bundle, and runtimes reject a symlink there.
     """
     target.mkdir(parents=True, exist_ok=True)
-    for link in filter(Path.is_symlink, root.iterdir()):
+    for link in filter(lookup.is_symlink, root.iterdir()):
         with contextlib.suppress(FileExistsError):
             (target / link.name).symlink_to(os.readlink(link))
-    return [Bind(str(path), f"/{path.name}") for path in sorted(root.iterdir()) if not path.is_symlink()]
+    return [Bind(str(path), f"/{path.name}") for path in sorted(root.iterdir()) if not lookup.is_symlink(path)]
 
 
 def adapt_config(
@@ -55,7 +56,7 @@ def _mounts(binds: Sequence[Bind]) -> list[dict[str, Any]]:
 
 
 def is_bundle(directory: Path) -> bool:
-    return (directory / CONFIG).is_file()
+    return lookup.is_file(directory / CONFIG)
 
 
 def create(source: Path, target: Path, binds: Sequence[Bind], platform: str) -> dict[str, str]:

@@ -19,6 +19,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from slurm_ft.core.checkpoints import Checkpoint
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import clock_offset, refreshed
 
 CLOCK_SLACK = 1.0
@@ -67,7 +68,7 @@ def _first_objection(
 
 def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protected: set[Path]) -> str | None:
     """Returns why `path` must not be deleted, or None."""
-    if path.is_symlink():
+    if lookup.is_symlink(path):
         return "it is a symbolic link"
     # Files of a known format are recognized by name, so such a checkpoint may be inside the directory of another one.
     is_inside_another = not checkpoint.format and not retained.isdisjoint(path.resolve().parents)
@@ -86,7 +87,8 @@ def _foreign_file(path: Path, checkpoint: Checkpoint) -> Path | None:
         earliest = -math.inf
         latest = checkpoint.t + FORMAT_CLOCK_SLACK
     else:
-        files = [file for file in (path, *path.rglob("*")) if file.is_symlink() or not file.is_dir()]
+        entries = (path, *lookup.glob(path, "**/*"))
+        files = [entry for entry in entries if lookup.is_symlink(entry) or not lookup.is_dir(entry)]
         earliest = checkpoint.since - CLOCK_SLACK
         latest = checkpoint.t + CLOCK_SLACK
 
@@ -105,7 +107,7 @@ def _foreign_file(path: Path, checkpoint: Checkpoint) -> Path | None:
 
 
 def _files_of_format(directory: Path, format: str) -> list[Path]:
-    return [file for pattern in FILE_PATTERNS.get(format, ()) for file in directory.glob(pattern)]
+    return [file for pattern in FILE_PATTERNS.get(format, ()) for file in lookup.glob(directory, pattern)]
 
 
 def _remove(path: Path, format: str) -> None:
@@ -114,7 +116,7 @@ def _remove(path: Path, format: str) -> None:
             _remove(file, "")
         if not any(path.iterdir()):
             path.rmdir()
-    elif path.is_dir():
+    elif lookup.is_dir(path):
         shutil.rmtree(path)
     else:
         path.unlink()

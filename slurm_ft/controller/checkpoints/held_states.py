@@ -16,6 +16,7 @@ from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 
 def write_patience(policy: Policy) -> float:
@@ -134,7 +135,7 @@ class Write:
     def _run(self, keepers: RemoteKeepers, holdings: Holdings) -> None:
         try:
             place = write_behind.store(keepers, holdings, self.manifest, self.is_last_chance, self._tick)
-            if (place / self.manifest.name / jit_files.MANIFEST).exists():
+            if lookup.exists(place / self.manifest.name / jit_files.MANIFEST):
                 jit_files.finish(self.manifest)
                 self.place = place
             else:  # the ranks have withdrawn it meanwhile

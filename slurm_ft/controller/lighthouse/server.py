@@ -32,6 +32,7 @@ from slurm_ft.controller.lighthouse.quorum_ids import RPC_TIMEOUT, advance, rese
 from slurm_ft.node.rank_command import is_python
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Follower, log_size
+from slurm_ft.util import lookup
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.own_python import find_user_package
 from slurm_ft.util.processes import raise_open_file_limit
@@ -55,7 +56,7 @@ def extension_path() -> Path | None:
         directories = (spec.submodule_search_locations or []) if spec else []
         for directory, suffix in itertools.product(directories, importlib.machinery.EXTENSION_SUFFIXES):
             path = Path(directory, f"{EXTENSION}{suffix}")
-            if path.exists():
+            if lookup.exists(path):
                 return path
     return None
 

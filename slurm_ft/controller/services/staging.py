@@ -32,7 +32,7 @@ from slurm_ft.launch.staging.mirror import broadcast_path
 from slurm_ft.launch.staging.pack import Archive
 from slurm_ft.node.rank_command import expand_titan, is_python
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util import secrets
+from slurm_ft.util import lookup, secrets
 from slurm_ft.util.files import read_log
 from slurm_ft.util.own_python import own_python
 
@@ -147,7 +147,7 @@ class Staging:
     async def _distribute(self, archive: Archive, hosts: tuple[str, ...]) -> dict[str, str]:
         """Sends and unpacks the archive. Returns the error of each node that failed. Raises LaunchError."""
         request = HoldersRequest(self._paths, hosts, self._copy, archive, "", self._spec.policy.orphan_timeout)
-        offset = request.log.stat().st_size if request.log.exists() else 0
+        offset = request.log.stat().st_size if lookup.exists(request.log) else 0
         if self._allocation is None:
             process = start_detached(request.agent_argv(), os.environ, request.log)
             self._holders = LocalKeeper(WatchedProcess(process.pid, process))

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.launch.kubernetes.manifests import APP_NAME, Manifest
 from slurm_ft.launch.kubernetes.status import describe_refusal, shorten
+from slurm_ft.util import lookup
 from slurm_ft.util.installation import install_hint
 
 KINDS = {
@@ -237,7 +238,7 @@ def default_namespace() -> str:
 
 def _load_config(config: Any, settings: Any) -> str:
     """Loads the cluster's address and credentials into `settings`, and returns the default namespace."""
-    if "KUBERNETES_SERVICE_HOST" in os.environ and POD_NAMESPACE_FILE.exists():
+    if "KUBERNETES_SERVICE_HOST" in os.environ and lookup.exists(POD_NAMESPACE_FILE):
         config.load_incluster_config(client_configuration=settings)
         return POD_NAMESPACE_FILE.read_text().strip()
     file = os.environ.get("KUBECONFIG")  # the client itself reads this variable only at import time

@@ -12,6 +12,7 @@ from importlib import metadata
 from pathlib import Path
 
 from slurm_ft import __version__
+from slurm_ft.util import lookup
 from slurm_ft.util.installation import PACKAGE
 
 PART_BYTES = 1_000_000
@@ -50,7 +51,7 @@ def _package_files() -> Iterator[str]:
         for name in names:
             path = Path(folder, name)
             relative = path.relative_to(PACKAGE).as_posix()
-            if path.is_file() and not OMITTED.search(relative):  # an editor's lock file is a dangling link
+            if lookup.is_file(path) and not OMITTED.search(relative):  # an editor's lock file is a dangling link
                 yield relative
 
 

@@ -29,7 +29,7 @@ from slurm_ft.launch.staging.mirror import FOLDERS, broadcast_path
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.util import procfs
+from slurm_ft.util import lookup, procfs
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.syscalls import memfd_create
 
@@ -57,7 +57,7 @@ def install(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
 
     Prefers `sent`, the archive that sbcast delivered, over the shared `archive`. Raises StagingError or OSError.
     """
-    if not copy.parent.parent.is_dir():
+    if not lookup.is_dir(copy.parent.parent):
         raise StagingError(f"directory {copy.parent.parent} does not exist")
     make_private_directory(copy)
     with _locked(copy.parent):
@@ -139,8 +139,8 @@ def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
     python = re.compile(rb"(?<=[\s'\"!])(?=(?:" + names + rb")/bin\b)")
     for folder in folders:
         directory = Path(f"{root}{folder}")
-        for file in (directory / "pyvenv.cfg", *directory.glob("bin/*")):
-            if file.is_symlink() or not file.is_file():
+        for file in (directory / "pyvenv.cfg", *lookup.glob(directory, "bin/*")):
+            if lookup.is_symlink(file) or not lookup.is_file(file):
                 continue
             text = file.read_bytes()
             changed = python.sub(os.fsencode(copy), text)
@@ -152,10 +152,10 @@ def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
 
 def remove_stale(copy: Path) -> None:
     """Removes this user's unused copies and abandoned archives from other runs."""
-    for other in copy.parent.glob("python-*"):
+    for other in lookup.glob(copy.parent, "python-*"):
         if other != copy and not find_processes(str(other)):
             shutil.rmtree(other, ignore_errors=True)
-    for sent in copy.parent.parent.glob(Path(broadcast_path(str(copy), "*")).name):
+    for sent in lookup.glob(copy.parent.parent, Path(broadcast_path(str(copy), "*")).name):
         with contextlib.suppress(OSError):
             if time.time() - sent.lstat().st_mtime > STALE_ARCHIVE_AGE:
                 sent.unlink()

@@ -31,6 +31,7 @@ from typing import IO, Any, NamedTuple
 
 from slurm_ft.errors import SlurmFTError, TryAgain, UsageError
 from slurm_ft.launch.staging.mirror import FOLDERS, is_below
+from slurm_ft.util import lookup
 from slurm_ft.util.files import write_atomic
 
 SYSTEM_PREFIXES = ("/usr",)
@@ -228,7 +229,7 @@ def _digest_file(archive: Path) -> Path:
 
 def _publish(new: Path, archive: Path, digest: str, prefix: str) -> None:
     """Moves a new archive into place and deletes older archives of the same environment."""
-    for old in archive.parent.glob(f"{prefix}-*"):
+    for old in lookup.glob(archive.parent, f"{prefix}-*"):
         old.unlink(missing_ok=True)
     os.replace(new, archive)
     write_atomic(_digest_file(archive), f"{digest}  {archive.name}\n", 0o600)

@@ -44,6 +44,7 @@ from slurm_ft.node.affinity import rank_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, bus_ids, visibility
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.wire.channel import HEARTBEAT
@@ -108,7 +109,7 @@ class Host:
         """
         if not self._orphan or not self._config["temporary"]:
             return False
-        return not Path(f"/proc/{self._config['client']}").exists()
+        return not lookup.exists(Path(f"/proc/{self._config['client']}"))
 
     async def _prepare_environ(self) -> tuple[dict[str, str], list[frozenset[int]]]:
         """Returns the environment that all workers share, and the CPUs of each."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder import job_record, lease
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 from slurm_ft.util.files import write_json
 
 CLIENT_IS_GONE = "the mesh's program has died or is unreachable"
@@ -47,7 +48,7 @@ def stop_mesh_in(paths: RunPaths, job_id: str, code: int, why: str) -> bool:
     is_running = claim is not None and claim.ended is None and claim.job_id == job_id
     if not is_running:
         return False
-    folders = list(paths.secret.glob("mesh-*"))
+    folders = list(lookup.glob(paths.secret, "mesh-*"))
     for folder in folders:
         request_stop(RunPaths(folder), code, why)
     return bool(folders)

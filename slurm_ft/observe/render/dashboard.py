@@ -31,6 +31,7 @@ from slurm_ft.observe.ledger import read
 from slurm_ft.observe.render import page
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import lookup
 
 LOOPBACK = "127.0.0.1"
 ALLOWED_HOSTS = (LOOPBACK, "localhost")
@@ -242,7 +243,7 @@ class Handler(BaseHTTPRequestHandler):
 def tail(paths: RunPaths, log: Path) -> bytes | None:
     """Returns the end of a log, or None if it is missing or is a symlink that leaves the run folder."""
     try:
-        if not log.resolve().is_relative_to(paths.root.resolve()) or not log.is_file():
+        if not log.resolve().is_relative_to(paths.root.resolve()) or not lookup.is_file(log):
             return None
         with open(log, "rb") as file:
             size = file.seek(0, 2)

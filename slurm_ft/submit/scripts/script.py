@@ -15,6 +15,7 @@ from pathlib import Path, PurePath
 from slurm_ft.errors import UsageError
 from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts.shell import SHELLS
+from slurm_ft.util import lookup
 from slurm_ft.util.text_files import detect_encoding
 
 MAX_SCRIPT_BYTES = 64 << 20
@@ -64,7 +65,7 @@ def find(command: Sequence[str]) -> Script | None:
     if not command:
         return None
     path = Path(command[0])
-    if not path.is_file():
+    if not lookup.is_file(path):
         return None
     with path.open("rb") as file:
         content = file.read(1 << 20)

@@ -19,6 +19,7 @@ from slurm_ft.slurm import job_signals, srun_syntax
 from slurm_ft.submit.scripts import epilogue, launch_hint, run_line, sbatch_lines, shell, wrappers
 from slurm_ft.submit.scripts.script import DIRECTIVE, Script, is_shell_script
 from slurm_ft.submit.time_limit import short_limit_warning
+from slurm_ft.util import lookup
 
 
 def script_warnings(script: Script, warning: int) -> list[str]:
@@ -184,6 +185,6 @@ def _missing_log_directory(script: Script, name: str) -> str | None:
     """Returns a warning if the directory of --output or --error is missing, which fails the job without a log."""
     folder = PurePath(script.options.get(name, "")).parent
     has_placeholder = "%" in str(folder)
-    if has_placeholder or Path(script.options.get("chdir", ""), folder).is_dir():
+    if has_placeholder or lookup.is_dir(Path(script.options.get("chdir", ""), folder)):
         return None
     return f"the --{name} directory `{folder}` does not exist, so the job would fail: run `mkdir -p {folder}`"

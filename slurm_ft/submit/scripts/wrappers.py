@@ -15,6 +15,7 @@ from slurm_ft.node.rank_command import SUPPORTED_LAUNCHERS, detect_launcher, is_
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.sbatch_syntax import names
 from slurm_ft.submit.scripts import shell
+from slurm_ft.util import lookup
 
 WRAPPERS = names(
     "apptainer singularity podman podman-hpc docker enroot shifter uv poetry pixi pipenv pdm conda mamba micromamba "
@@ -76,7 +77,7 @@ def read_called_script(argv: Sequence[str]) -> str | None:
 def read_script(path: str) -> str | None:
     """Returns the text of a file, or None if it cannot be read or is too large for a script."""
     try:
-        fits = Path(path).is_file() and Path(path).stat().st_size <= MAX_SCRIPT_BYTES
+        fits = lookup.is_file(Path(path)) and Path(path).stat().st_size <= MAX_SCRIPT_BYTES
         return Path(path).read_text(errors="replace") if fits else None
     except (OSError, ValueError):
         return None

@@ -17,6 +17,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
+from slurm_ft.util import lookup
 
 RESUME_MODES = ("allow", "must", "auto")
 DESCRIBING = ("project", "name", "group", "job_type", "config")
@@ -64,7 +65,7 @@ def _names_an_id(kwargs: dict[str, Any]) -> bool:
 def _skip_logged_steps(run: Any) -> None:
     """Advances an offline run past the last step in the newest of its earlier files that has one."""
     name = glob.escape(run.id)
-    files = Path(run.settings.wandb_dir).glob(f"*run-*-{name}/run-{name}.wandb")
+    files = lookup.glob(Path(run.settings.wandb_dir), f"*run-*-{name}/run-{name}.wandb")
     for file in sorted(files, key=lambda file: file.parent.name.removeprefix("offline-"), reverse=True):
         if file.parent == Path(run.settings.sync_dir):  # this attempt's own file
             continue

@@ -21,7 +21,7 @@ from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.drafts import Draft
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.write_progress import WatchedFile, watched
-from slurm_ft.util import durable
+from slurm_ft.util import durable, lookup
 
 POLL_INTERVAL = 0.05
 
@@ -84,7 +84,7 @@ class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
     def discard(self) -> None:
         """Frees the space of a write that has failed, for the next writer. Call it once no rank writes any more."""
         with contextlib.suppress(OSError):
-            shards = [path.name for path in Path(self.path).glob(f"__*_{self.draft.tag}_*")]
+            shards = [path.name for path in lookup.glob(Path(self.path), f"__*_{self.draft.tag}_*")]
             self._delete([] if self._may_be_published else shards)
 
     def _delete(self, shards: Iterable[str]) -> None:

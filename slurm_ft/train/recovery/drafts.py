@@ -21,7 +21,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.train.recovery.write_progress import watched
-from slurm_ft.util import durable, secrets
+from slurm_ft.util import durable, lookup, secrets
 from slurm_ft.util.coherence import clock_offset, current_stat, refreshed
 
 
@@ -58,7 +58,7 @@ class Draft:
     def revoke_earlier(self) -> list[Path]:
         """Keeps earlier writes from publishing. Returns their shards, which the present checkpoint may still need."""
         earlier = [path for path, step, began in self._entries() if (step, began) < (self._step, self._began)]
-        for directory in filter(Path.is_dir, earlier):
+        for directory in filter(lookup.is_dir, earlier):
             with contextlib.suppress(FileNotFoundError):  # its writer has just ended
                 # The rename comes first, or a directory could be published while it is being emptied.
                 shutil.rmtree(directory.rename(f"{directory}~"), ignore_errors=True)

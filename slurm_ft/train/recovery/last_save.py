@@ -20,6 +20,7 @@ from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.debug_log import debug, suppress_logged
 from slurm_ft.util.files import absolute
@@ -146,9 +147,9 @@ def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
 
 def _problem_of(path: Path) -> str | None:
     """Returns why a checkpoint cannot be loaded, as the end of a sentence, or None if it seems intact."""
-    if not refreshed(path).exists():
+    if not lookup.exists(refreshed(path)):
         return "no longer exists"
-    is_torchs = path.suffix in TORCH_SUFFIXES and path.is_file()
+    is_torchs = path.suffix in TORCH_SUFFIXES and lookup.is_file(path)
     if is_torchs and is_truncated(path):
         return "was torn by a later write"
     return None

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train.runtime import progress
+from slurm_ft.util import lookup
 
 POLL_INTERVAL = 3.0
 CHUNK_BYTES = 16 << 20
@@ -41,7 +42,7 @@ def watched_folder(folder: Path) -> Iterator[None]:
         known: list[tuple[int, int]] = []
         while not ended.wait(POLL_INTERVAL):
             with contextlib.suppress(OSError):  # a file was just renamed or deleted
-                current = sorted((stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, folder.rglob("*")))
+                current = sorted((stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, lookup.glob(folder, "**/*")))
                 if current != known:
                     progress.send("storage", busy=True)
                 known = current

@@ -25,6 +25,7 @@ from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.single_replica.journal import JournaledTraining
+from slurm_ft.util import lookup
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.kept_files import SET_ASIDE, set_aside
 
@@ -121,7 +122,7 @@ class Catalog:
 
     def _stored_folders(self, names: Iterable[str]) -> list[Path]:
         folders = (place / name for name in names for place in self.training.places)
-        return [folder for folder in folders if folder.is_dir()]
+        return [folder for folder in folders if lookup.is_dir(folder)]
 
     def _delete_except(self, kept: list[Manifest], holdings: Holdings) -> None:
         names = {name for manifest in kept for name in manifest.folders}

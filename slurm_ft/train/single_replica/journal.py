@@ -24,7 +24,7 @@ from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.single_replica import released
 from slurm_ft.train.world.identity import Identity, is_longer
-from slurm_ft.util import private, secrets
+from slurm_ft.util import lookup, private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.storage import retry
@@ -391,7 +391,7 @@ def _root() -> Path:
 
 def trainings() -> list[JournaledTraining]:
     """Returns the replica's trainings, oldest first."""
-    found = (JournaledTraining(notes.parent) for notes in _root().glob(f"*/{TRAINING_NOTES}"))
+    found = (JournaledTraining(notes.parent) for notes in lookup.glob(_root(), f"*/{TRAINING_NOTES}"))
     return sorted(found, key=lambda training: training.entry.number)
 
 

@@ -34,7 +34,7 @@ from slurm_ft.train.single_replica.state.plain_values import Values
 from slurm_ft.train.single_replica.step_state import StepState
 from slurm_ft.train.state import datasets
 from slurm_ft.train.state.training_state import TrainingState
-from slurm_ft.util import kept_files
+from slurm_ft.util import kept_files, lookup
 from slurm_ft.util.debug_log import debug
 
 BREAK_BEHIND_STEP = (
@@ -120,7 +120,7 @@ class LoopRecovery:
             return
         observer.before_save.unsubscribe(self._spare_best_model)
         # One copy, and one warning, are enough for a script that is right, and may be requeued many times.
-        earlier = (Path(path).parent / kept_files.HIDDEN_SET_ASIDE).glob(f"{glob.escape(Path(path).name)}.*")
+        earlier = lookup.glob(Path(path).parent / kept_files.HIDDEN_SET_ASIDE, f"{glob.escape(Path(path).name)}.*")
         if not os.path.isfile(path) or any(earlier):
             return
         with contextlib.suppress(OSError):

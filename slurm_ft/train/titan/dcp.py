@@ -30,6 +30,7 @@ from slurm_ft.train.titan import initial_load
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.save_reader import is_save
 from slurm_ft.train.titan.verification import parameter_names
+from slurm_ft.util import lookup
 from slurm_ft.util.debug_log import debug
 
 logger = logging.getLogger(__name__)
@@ -127,7 +128,7 @@ class Checkpointer(CheckpointManagerBase):
     def _load_distributed(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
         keys = _keys(checkpoint_id)
         if not keys and not from_hf:
-            from_hf = "train_state" not in state_dict and any(Path(checkpoint_id).glob("*.safetensors"))
+            from_hf = "train_state" not in state_dict and any(lookup.glob(Path(checkpoint_id), "*.safetensors"))
             if not from_hf:
                 raise UsageError(f"{checkpoint_id} is not a complete checkpoint", INITIAL_HINT)
         state = {key: value for key, value in state_dict.items() if key in keys or not key.startswith(MOMENTUM)}

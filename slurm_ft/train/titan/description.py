@@ -25,6 +25,7 @@ from slurm_ft.train.patches.versions import find_version
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.config_pickle import ConfigPickle
 from slurm_ft.train.titan.save_reader import OpenedSave, RankFile, is_save, unreadable
+from slurm_ft.util import lookup
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +137,7 @@ def _stored_archive(folder: Path, save: OpenedSave | None) -> bytes | None:
         with contextlib.ExitStack() as stack:
             return RankFile(folder, 0, stack).state.get(KEY)
     file = folder / FILE
-    return file.read_bytes() if file.exists() else None
+    return file.read_bytes() if lookup.exists(file) else None
 
 
 def _assets_of(path: str | None) -> Files:
@@ -146,7 +147,7 @@ def _assets_of(path: str | None) -> Files:
     try:
         if described := stored(Path(path)):
             return described.assets
-        files = [file for pattern in ASSETS for file in Path(path).glob(pattern)]
-        return {file.name: file.read_bytes() for file in files if file.is_file()}
+        files = [file for pattern in ASSETS for file in lookup.glob(Path(path), pattern)]
+        return {file.name: file.read_bytes() for file in files if lookup.is_file(file)}
     except (UsageError, OSError):
         return {}

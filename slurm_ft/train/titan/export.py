@@ -36,14 +36,14 @@ from slurm_ft.train.titan import cli, description
 from slurm_ft.train.titan.config import build
 from slurm_ft.train.titan.description import Description
 from slurm_ft.train.titan.save_reader import OpenedSave, is_save, unreadable
-from slurm_ft.util import durable, private
+from slurm_ft.util import durable, lookup, private
 
 logger = logging.getLogger(__name__)
 
 
 def newest_checkpoint(run: Path) -> Path:
     """Returns the newest complete checkpoint. A save wins a tie, because only it has DiLoCo's agreed weights."""
-    folders = [folder for folder in run.glob("titan/*/step-*") if folder.name[5:].isdigit()]
+    folders = [folder for folder in lookup.glob(run, "titan/*/step-*") if folder.name[5:].isdigit()]
     steps = {folder: int(folder.name[5:]) for folder in folders}
     last = last_save(run)
     if last and last.path:  # `dump_folder` may be elsewhere
@@ -82,9 +82,9 @@ def _open(folder: Path, stack: contextlib.ExitStack) -> OpenedSave | None:
     """Opens a save, or returns None for a folder of torch.distributed.checkpoint. Raises UsageError for any other."""
     if is_save(folder):
         return OpenedSave(folder, stack)
-    if any(folder.glob("*.safetensors")):
+    if any(lookup.glob(folder, "*.safetensors")):
         raise UsageError(f"{folder} is already in the Hugging Face format", "pass it to `from_pretrained`")
-    if not (folder / ".metadata").exists():
+    if not lookup.exists(folder / ".metadata"):
         hint = "name a run, or a folder such as RUN/titan/saves/step-100"
         raise UsageError(f"{folder} is not a complete checkpoint", hint)
     return None
@@ -102,7 +102,7 @@ def _spec_file(checkpoint: Path) -> Path | None:
     """Returns the spec of the run whose folder contains the checkpoint, if any."""
     for folder in checkpoint.resolve().parents:
         file = RunPaths(folder).spec
-        if file.exists():
+        if lookup.exists(file):
             return file
     return None
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
+from slurm_ft.util import lookup
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
         raise UsageError(f"{folder / FILE} has no {failure}", hint) from None
     except ValueError as failure:
         raise UsageError(f"cannot build a model from {folder / FILE}: {failure}", hint) from None
-    if not any(folder.glob("*.safetensors")):
+    if not any(lookup.glob(folder, "*.safetensors")):
         raise UsageError(f"{folder} has no weights", "download the model's *.safetensors files too")
     config.hf_assets_path = str(folder)
     upstream.set_field(config, "profiler.enable_profiling", False)

@@ -23,6 +23,7 @@ from slurm_ft.train.titan import saves, verification
 from slurm_ft.train.titan.dcp import INITIAL_HINT, enabled_checkpointer, is_remote
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.rollback import Rollback
+from slurm_ft.util import lookup
 from slurm_ft.util.debug_log import debug
 
 INITIAL_WEIGHTS = -1
@@ -202,4 +203,4 @@ class CheckpointLoader:
 
 
 def _has_own_format(folder: Path) -> bool:
-    return folder.is_dir() and not (folder / ".metadata").exists()
+    return lookup.is_dir(folder) and not lookup.exists(folder / ".metadata")

@@ -25,6 +25,7 @@ from slurm_ft.train.patches.torch_internals import file_offset, innermost_tensor
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.saves import FRAGMENT
+from slurm_ft.util import lookup
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ OTHER_MODEL = "use the model and the version of torchtitan that wrote it"
 
 def is_save(folder: Path) -> bool:
     """Returns whether the folder has a save, or a part of one."""
-    return any(folder.glob("rank-*.pt")) or any(folder.glob("rank-*.tmp"))
+    return any(lookup.glob(folder, "rank-*.pt")) or any(lookup.glob(folder, "rank-*.tmp"))
 
 
 def unreadable(folder: Path, why: object) -> UsageError:

@@ -30,7 +30,7 @@ from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.verification import parameter_names
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.coherence import refreshed
 
 logger = logging.getLogger(__name__)
@@ -178,14 +178,14 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
 
 def step_folders(parent: Path) -> dict[Path, int]:
     """Returns the training step of each folder `step-<n>` in `parent`."""
-    numbers = {folder: folder.name.removeprefix("step-") for folder in parent.glob("step-*")}
+    numbers = {folder: folder.name.removeprefix("step-") for folder in lookup.glob(parent, "step-*")}
     return {folder: int(number) for folder, number in numbers.items() if number.isdigit()}
 
 
 def is_complete(folder: Path, ranks: int) -> bool:
     """Returns whether a folder is a checkpoint with the files of all ranks."""
     files = (refreshed(folder / f"rank-{rank}.pt") for rank in range(ranks))
-    return folder.name.removeprefix("step-").isdigit() and all(file.exists() for file in files)
+    return folder.name.removeprefix("step-").isdigit() and all(lookup.exists(file) for file in files)
 
 
 def read(folder: Path, rank: int, ranks: int) -> State:

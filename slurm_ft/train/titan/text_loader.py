@@ -16,6 +16,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.data.shuffle import permutation
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.state.shards import State
+from slurm_ft.util import lookup
 from slurm_ft.util.text_files import read_text_file
 
 
@@ -89,7 +90,7 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
 
 
 def _texts(path: Path) -> Iterator[str]:
-    files = sorted(path.iterdir()) if path.is_dir() else [path]
+    files = sorted(path.iterdir()) if lookup.is_dir(path) else [path]
     for file in files:
         kind = file.suffix.lower()
         is_json_data = kind == ".json" and not file.name.startswith("tokenizer")

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from slurm_ft import env
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import is_module
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.json_lines import append_line, read_lines
 
 MAX_COPY_BYTES = 1 << 20
@@ -112,7 +112,7 @@ def pin_preload(root: Path, scan: Callable[[], Sequence[str]]) -> tuple[str, ...
     Other steps could change the program's random numbers, because some imports draw them. There are no steps if a
     zygote would import a module that has been edited.
     """
-    if not root.is_dir():
+    if not lookup.is_dir(root):
         return tuple(scan())
     file = str(root / "preload.json")
     with contextlib.suppress(OSError, ValueError):
@@ -160,7 +160,7 @@ class Pins:
 
     def earlier_reads(self) -> dict[str, Read]:
         """Returns what other attempts have read, by path. A file stays pinned only if every read has left it so."""
-        lists = [file for file in sorted(self._lists.glob("*")) if not file.name.startswith(self._attempt)]
+        lists = [file for file in sorted(lookup.glob(self._lists, "*")) if not file.name.startswith(self._attempt)]
         reads = self._reads_of_earlier_release()
         for line in itertools.chain.from_iterable(map(read_lines, lists)):
             read = Read(**line)
@@ -175,7 +175,7 @@ class Pins:
 
     def _reads_of_earlier_release(self) -> dict[str, Read]:
         """Returns a read for each copy, if an earlier release has left them. It has only a file `first.<replica>`."""
-        if not any(self._lists.parent.glob("first.*")):
+        if not any(lookup.glob(self._lists.parent, "first.*")):
             return {}
         paths = [copy[len(self._copies) :] for copy in _files_below(self._copies)]
         return {path: Read(path, [0, 0], is_pinned=True, times=MAX_READS) for path in paths}

@@ -22,6 +22,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.world import phase, recording
 from slurm_ft.train.world.locations import Locations
 from slurm_ft.train.world.pins import Pins, Read, read_file
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import current_stat
 
 
@@ -36,7 +37,7 @@ class Replayer:
         self._counts: Counter[str] = Counter()
         self._outdated: set[str] = set()  # the files whose last read has got the copy
         deleted = [path for path, read in self._pinned.items() if not os.path.exists(path) and pins.has_changed(read)]
-        folders = {str(folder) for path in deleted for folder in Path(path).parents if not folder.exists()}
+        folders = {str(folder) for path in deleted for folder in Path(path).parents if not lookup.exists(folder)}
         self._deleted = {*deleted, *folders}
 
     def install(self) -> None:

@@ -18,7 +18,7 @@ from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.pins import MAX_COPY_BYTES, Pins, read_file, stamp_of
 from slurm_ft.train.world.processes import LAUNCHER_VARIABLE
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 
 VARIABLES = "variables.json"
 POSSIBLE_VARIABLE = re.compile(r"""(?:["']|\$\{?|env:)(\w{2,})""")
@@ -31,7 +31,7 @@ Files = dict[str, str | list[int]]
 def describe_files(pinned: Path) -> Files:
     """Returns what the processes of a submission have read, apart from the run's own outputs. Raises OSError."""
     files: Files = {}
-    folders = [*pinned.glob("*/reads"), *pinned.glob("*/copies")]
+    folders = [*lookup.glob(pinned, "*/reads"), *lookup.glob(pinned, "*/copies")]
     for process in {folder.parent.name for folder in folders}:
         pins = Pins({env.PINNED: str(pinned), env.REPLICA: "", env.ATTEMPT: ""}, process)
         for path, read in pins.earlier_reads().items():
@@ -67,7 +67,7 @@ def record_variables(pinned: Path) -> None:
     """Records digests of the environment of a submission's first job."""
     file = pinned / VARIABLES
     with contextlib.suppress(OSError):  # without the file, the next submission counts as edited
-        if not file.exists():
+        if not lookup.exists(file):
             private.write(file, json.dumps(_describe_variables()))
 
 

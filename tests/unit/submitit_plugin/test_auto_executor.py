@@ -61,6 +61,7 @@ def test_other_clusters_are_unaffected_and_imports_stay_light(tmp_path: Path) ->
         "slurm_ft.util",
         "slurm_ft.util.coherence",
         "slurm_ft.util.lazy",
+        "slurm_ft.util.lookup",
         "slurm_ft.util.own_python",
     ]
 

@@ -126,7 +126,7 @@ def test_only_a_folder_that_changes_shows_progress(tmp_path, monkeypatch):
     sizes = [1, 1, 1, 2, 2]
     polled = threading.Event()
 
-    def files(pattern):
+    def files(folder, pattern):
         if not sizes:
             polled.set()
             raise FileNotFoundError
@@ -136,6 +136,7 @@ def test_only_a_folder_that_changes_shows_progress(tmp_path, monkeypatch):
         (tmp_path / str(size)).write_bytes(bytes(size))
     monkeypatch.setattr(write_progress, "POLL_INTERVAL", 0.001)
     monkeypatch.setattr(write_progress.progress, "send", send := mock.Mock())
-    with write_progress.watched_folder(mock.Mock(rglob=files)):
+    monkeypatch.setattr(write_progress.lookup, "glob", files)
+    with write_progress.watched_folder(tmp_path):
         assert polled.wait(60)
     assert [call.kwargs["busy"] for call in send.call_args_list] == [True, True, True, False]

@@ -25,6 +25,7 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.rng import seed_all
+from slurm_ft.util import lookup
 
 KEPT_CHECKPOINTS = 2
 MAX_IDLE_ITERATIONS = 20
@@ -80,7 +81,7 @@ class Loop:
         last = collectives.replica().broadcast(lambda: None if has_chosen else found)
         if last is None or last.step <= loaded_step:
             return
-        is_loadable = "://" in last.path or Path(last.path, ".metadata").is_file()
+        is_loadable = "://" in last.path or lookup.is_file(Path(last.path, ".metadata"))
         if is_loadable:
             self._optimizer.load(last.path)
         elif not loaded_step:

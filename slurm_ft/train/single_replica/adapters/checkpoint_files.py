@@ -11,6 +11,7 @@ from pathlib import Path
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.file_formats import is_truncated
+from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.kept_files import set_aside
 
@@ -30,7 +31,7 @@ def trainer_step(path: str | Path) -> int | None:
 
 
 def has_optimizer(path: str | Path) -> bool:
-    return any(any(Path(path).glob(pattern)) for pattern in OPTIMIZER_FILES)
+    return any(any(lookup.glob(Path(path), pattern)) for pattern in OPTIMIZER_FILES)
 
 
 def written_step(path: str | Path) -> int | None:
@@ -40,20 +41,22 @@ def written_step(path: str | Path) -> int | None:
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
     files = (file for file in Path(path).iterdir() if file.suffix in (".pt", ".pth", ".bin", ".safetensors"))
-    return None if any(file.is_file() and is_truncated(file) for file in files) else step
+    return None if any(lookup.is_file(file) and is_truncated(file) for file in files) else step
 
 
 def trainer_checkpoints(output_dir: str) -> list[Path]:
     """Returns the checkpoint directories, newest first."""
     folders = [
-        f for f in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", f.name) and f.is_dir()
+        f
+        for f in lookup.glob(Path(output_dir), "checkpoint-*")
+        if re.fullmatch(r"checkpoint-\d+", f.name) and lookup.is_dir(f)
     ]
     return sorted(folders, key=lambda folder: int(folder.name.rpartition("-")[2]), reverse=True)
 
 
 def is_requested(folder: Path) -> bool:
     """Returns whether a Trainer checkpoint would not exist without slurm-ft."""
-    return (folder / REQUESTED).exists()
+    return lookup.exists(folder / REQUESTED)
 
 
 def set_requested(folder: Path, requested: bool) -> None:
@@ -69,7 +72,7 @@ def rotate(output_dir: str, limit: int, best: str | None, resume_point: str | No
 
     Requested checkpoints get only the places that the script's own leave free.
     """
-    folders = [folder.resolve() for folder in trainer_checkpoints(output_dir) if not folder.is_symlink()]
+    folders = [folder.resolve() for folder in trainer_checkpoints(output_dir) if not lookup.is_symlink(folder)]
     folders.sort(key=lambda folder: folder.stat().st_mtime, reverse=True)  # an earlier run may have higher numbers
     requested = [folder for folder in folders if is_requested(folder)]
     scripts = [folder for folder in folders if folder not in requested]
@@ -93,13 +96,13 @@ def is_lightning_checkpoint(path: str | Path) -> bool:
         return False
     entries = _pickled_entries(Path(path))
     # A sharded optimizer has files of its own. Lightning saves the schedulers' entry if and only if it saves those.
-    required = b"lr_schedulers" if Path(path).is_dir() else b"optimizer_states"
+    required = b"lr_schedulers" if lookup.is_dir(Path(path)) else b"optimizer_states"
     return entries is None or (required in entries and WITHOUT_MASKS.encode() not in entries)
 
 
 def _pickled_entries(path: Path) -> bytes | None:
     """Returns a Lightning checkpoint without its tensors, and does not unpickle it. None stands for another format."""
-    files = [*path.glob("meta.pt"), *path.glob("*/*model_states.pt")] if path.is_dir() else [path]
+    files = [*lookup.glob(path, "meta.pt"), *lookup.glob(path, "*/*model_states.pt")] if lookup.is_dir(path) else [path]
     with contextlib.suppress(zipfile.BadZipFile, IndexError), zipfile.ZipFile(files[0]) as archive:
         pickles = [name for name in archive.namelist() if name.endswith("/data.pkl")]
         return archive.read(pickles[0])
@@ -108,9 +111,9 @@ def _pickled_entries(path: Path) -> bytes | None:
 
 def is_written(path: str | Path) -> bool:
     """Returns whether a Lightning checkpoint exists and is not torn."""
-    if refreshed(Path(path)).is_dir():  # FSDP and DeepSpeed write these files last
-        return any(refreshed(Path(path, name)).exists() for name in ("meta.pt", "latest"))
-    return Path(path).exists() and not is_truncated(Path(path))
+    if lookup.is_dir(refreshed(Path(path))):  # FSDP and DeepSpeed write these files last
+        return any(lookup.exists(refreshed(Path(path, name))) for name in ("meta.pt", "latest"))
+    return lookup.exists(Path(path)) and not is_truncated(Path(path))
 
 
 def set_torn_aside(path: Path) -> None:

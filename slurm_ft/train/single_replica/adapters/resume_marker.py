@@ -16,6 +16,7 @@ import re
 from pathlib import Path
 
 from slurm_ft.train.single_replica import journal
+from slurm_ft.util import lookup
 
 MARKER = "slurm-ft.txt"
 TEXT = "This is not a checkpoint. slurm-ft has the state of this training, and restores it when train() begins.\n"
@@ -39,9 +40,9 @@ def place() -> None:
 
 
 def _create(directory: Path, training: journal.JournaledTraining) -> None:
-    if not os.listdir(directory) or any(directory.glob("checkpoint-[0-9]*")):
+    if not os.listdir(directory) or any(lookup.glob(directory, "checkpoint-[0-9]*")):
         return
-    steps = [int(re.split("[.-]", folder.name)[1]) for folder in training.folder.glob("step-*")]
+    steps = [int(re.split("[.-]", folder.name)[1]) for folder in lookup.glob(training.folder, "step-*")]
     folder = directory / f"checkpoint-{max(steps, default=0)}"
     folder.mkdir(exist_ok=True)
     (folder / MARKER).write_text(TEXT)
@@ -50,7 +51,7 @@ def _create(directory: Path, training: journal.JournaledTraining) -> None:
 
 def remove(directory: str) -> list[Path]:
     """Removes the placeholders in an output directory, and returns their paths."""
-    markers = list(Path(directory).glob(f"checkpoint-*/{MARKER}"))
+    markers = list(lookup.glob(Path(directory), f"checkpoint-*/{MARKER}"))
     for marker in markers:
         with contextlib.suppress(OSError):
             marker.unlink()

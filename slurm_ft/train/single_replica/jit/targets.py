@@ -23,6 +23,7 @@ from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.train.notices import warn
 from slurm_ft.train.single_replica.state.checksums import checksum
+from slurm_ft.util import lookup
 from slurm_ft.util.capacity import free_bytes
 from slurm_ft.util.syscalls import memfd_create
 
@@ -167,7 +168,7 @@ def by_room(manifest: Manifest) -> list[Path]:
     """Returns a checkpoint's places, first those where it has been begun or would fit."""
 
     def lacks_room(place: Path) -> bool:
-        return not (place / manifest.name).exists() and free_bytes(place) < manifest.size
+        return not lookup.exists(place / manifest.name) and free_bytes(place) < manifest.size
 
     return sorted(manifest.paths, key=lacks_room)
 

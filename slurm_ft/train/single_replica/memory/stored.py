@@ -38,6 +38,7 @@ from slurm_ft.train.state.errors import InvalidState, Misfit, StateUnavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import MemoryLayout
+from slurm_ft.util import lookup
 from slurm_ft.util.capacity import free_bytes
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.debug_log import debug, suppress_logged
@@ -131,7 +132,7 @@ class StoredSnapshots:
 
     def _file(self, candidate: Candidate) -> Path | None:
         paths = (place / self._piece(candidate.name) for place in self._training.places) if self._training else ()
-        return next((path for path in paths if refreshed(path).exists()), None)
+        return next((path for path in paths if lookup.exists(refreshed(path))), None)
 
     def _copies(self, candidate: Candidate) -> Iterator[tuple[KeptMemory, str]]:
         for host in self._holders.get(candidate.name, ()):
@@ -179,7 +180,7 @@ class StoredSnapshots:
         """
         piece = manifest.of_rank(self._rank)
         for place in manifest.paths:
-            is_begun = (place / manifest.name).exists()  # the other ranks' files have taken some of the space
+            is_begun = lookup.exists(place / manifest.name)  # the other ranks' files have taken some of the space
             if is_begun or manifest.size <= MAX_SHARE_OF_FREE_SPACE * free_bytes(place):
                 with suppress_logged(f"{piece} is not written to {place}", OSError):
                     jit_files.write_manifest(place, manifest)

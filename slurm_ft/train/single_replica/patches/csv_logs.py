@@ -18,6 +18,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
+from slurm_ft.util import lookup
 
 Row = tuple[tuple[str, str], ...]
 
@@ -50,7 +51,7 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
     def keep_file(original: Any, writer: Any) -> None:
         if os.path.isfile(writer.metrics_file_path):
             for backup in backups(os.path.abspath(writer.log_dir)):
-                if not backup.exists():  # it is from an attempt that has not come as far as `continue_file`
+                if not lookup.exists(backup):  # it is from an attempt that has not come as far as `continue_file`
                     shutil.copyfile(writer.metrics_file_path, backup)
         original(writer)
 
@@ -79,7 +80,7 @@ def continue_file(logger: Any, backup: Path, is_restart: bool) -> None:
     rows = _read(backup)
     for newer in (_read(file), list(map(_as_row, writer.metrics))):
         rows += (Counter(newer) - Counter(rows)).elements()
-    if file.exists() and not backup.exists():
+    if lookup.exists(file) and not lookup.exists(backup):
         shutil.copyfile(file, backup)
     file.unlink(missing_ok=True)
     writer.metrics = list(map(dict, rows))
@@ -97,7 +98,7 @@ def keep_version(logger: Any, log_dir: str) -> None:
 
 
 def _read(file: Path) -> list[Row]:
-    if not file.exists():
+    if not lookup.exists(file):
         return []
     with file.open(newline="") as stream:
         return list(map(_as_row, csv.DictReader(stream)))

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft.core.preset import NUMBERS, OWN_ARGS, Preset, fill
+from slurm_ft.util import lookup
 
 OPTION = re.compile(r"--?[A-Za-z]")
 RANK_OPTION = re.compile(r"(^-*|(local|node|global|machine)[-_])rank$|^-*(device|gpu)([-_]id)?$")
@@ -44,7 +45,9 @@ def resume_args(preset: Preset, path: str, values: Mapping[str, str]) -> list[st
     """Returns the preset's arguments for the checkpoint at `path`, whose name has these placeholder values."""
     numbers = {name: int(values[name]) for name in NUMBERS if name in values}  # YAML would read 0100 as octal
     directory = os.path.dirname(path)
-    shards = ",".join(sorted(str(file.relative_to(directory)) for file in Path(path).glob("model*.safetensors")))
+    shards = ",".join(
+        sorted(str(file.relative_to(directory)) for file in lookup.glob(Path(path), "model*.safetensors"))
+    )
     known = {"shards": shards, **values, **numbers, "checkpoint": path, "directory": directory}
     return [word if word == OWN_ARGS else fill(word, known) for word in shlex.split(preset.resume_args)]
 

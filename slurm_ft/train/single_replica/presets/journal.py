@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.util import private
+from slurm_ft.util import lookup, private
 from slurm_ft.util.coherence import open_for_writing, open_shared, read_shared, refreshed
 from slurm_ft.util.debug_log import suppress_logged
 from slurm_ft.util.storage import retry
@@ -192,9 +192,9 @@ class Journal:
         retry((self.folder / "exits" / f"{start.id}.{rank}").touch)
 
     def count_exits(self, start: ProcessStart) -> int:
-        return len(list(refreshed(self.folder / "exits").glob(f"{start.id}.*")))
+        return len(list(lookup.glob(refreshed(self.folder / "exits"), f"{start.id}.*")))
 
     def other_replicas(self) -> list[Journal]:
         run = str(self.folder.parents[1])
-        folders = refreshed(self.folder.parent).glob("*")
+        folders = lookup.glob(refreshed(self.folder.parent), "*")
         return [Journal(run, folder.name) for folder in folders if folder != self.folder]

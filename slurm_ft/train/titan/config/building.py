@@ -23,6 +23,7 @@ from slurm_ft.train.titan.options import MODES, UnavailableHere, check_outer_mod
 from slurm_ft.train.titan.own_data.config import set_path, use_files
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.util import lookup
 
 FIELDS = {
     "steps": "training.steps",
@@ -64,7 +65,7 @@ def _config_function(options: dict[str, Any]) -> Callable[[], Any]:
     if not _names_model_folder(options):
         return find_config(options["config"], options["module"])
     folder = Path(options["config"])
-    if not (folder / hf_config.FILE).is_file():
+    if not lookup.is_file(folder / hf_config.FILE):
         hint = "name the folder of a downloaded Hugging Face model, or your own config as module:function"
         raise UnavailableHere(f"--config {folder}: there is no {folder / hf_config.FILE}", hint)
     return partial(hf_config.pretrained, folder)

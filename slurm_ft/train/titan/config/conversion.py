@@ -25,6 +25,7 @@ from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
 from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.util import lookup
 
 logger = logging.getLogger(__package__)
 
@@ -118,4 +119,4 @@ def _choose_dump_folder(config: Any, info: RankInfo) -> None:
 
 def _has_checkpoints_only_in(config: Any, folder: Path) -> bool:
     name = config.checkpoint.folder
-    return Path(folder, name).exists() and not Path(config.dump_folder, name).exists()
+    return lookup.exists(Path(folder, name)) and not lookup.exists(Path(config.dump_folder, name))

@@ -17,6 +17,7 @@ from slurm_ft.train.titan.own_data import csv_rows, files, records
 from slurm_ft.train.titan.own_data.blocks import Block, row_groups
 from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.text_loader import TextLoader
+from slurm_ft.util import lookup
 
 CHECK_SECONDS = 10.0
 """How long `--check` reads."""
@@ -70,11 +71,11 @@ def _is_repository(loader: Any, path: Path) -> bool:
     """Returns whether `datasets` can load `path` in place of a chat loader's dataset. Only a README defines subsets."""
     if upstream.subset(loader) and not _defines_subsets(path / "README.md"):
         return False
-    return upstream.reads_repository(loader) and path.is_dir()
+    return upstream.reads_repository(loader) and lookup.is_dir(path)
 
 
 def _defines_subsets(card: Path) -> bool:
-    return card.is_file() and b"config_name" in card.read_bytes()
+    return lookup.is_file(card) and b"config_name" in card.read_bytes()
 
 
 def use_files(config: Any, path: str, column: str | None, seed: int | None, is_thorough: bool) -> None:

@@ -27,6 +27,7 @@ import yaml
 from datasets.data_files import sanitize_patterns
 
 from slurm_ft.errors import UsageError
+from slurm_ft.util import lookup
 from slurm_ft.util.text_files import detect_encoding
 
 KINDS = {
@@ -145,7 +146,7 @@ def _kind(path: Path) -> str:
 def find(path: Path, column: str) -> Splits:
     """Returns the data files of a folder, or a single file. Raises UsageError if there is nothing to train on."""
     try:
-        if path.is_dir():
+        if lookup.is_dir(path):
             splits = _by_card(path) or _by_name(_describe(path, list(_walk(path))), column)
         else:
             splits = Splits(_describe(path.parent, [path]), [], [])
@@ -168,10 +169,10 @@ def _walk(folder: Path) -> Iterator[Path]:
     for path in folder.iterdir():
         if path.name.startswith((".", "__", "lost+found")) or NOT_DATA.fullmatch(path.name):
             continue
-        if not path.is_dir():
+        if not lookup.is_dir(path):
             yield path
             continue
-        is_run_folder = (path / "run.json").exists()
+        is_run_folder = lookup.exists(path / "run.json")
         is_cycle = folder.resolve().is_relative_to(path.resolve())
         if not is_run_folder and not is_cycle:
             yield from _walk(path)
@@ -179,7 +180,7 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 def _card_header(card: Path) -> str | None:
     """Returns the YAML header of a README, if it has one."""
-    if not card.is_file():
+    if not lookup.is_file(card):
         return None
     match = re.match(r"\s*---\n(.*?)\n---", card.read_text("utf-8-sig", "replace"), re.DOTALL)
     return match[1] if match else None

@@ -27,6 +27,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.titan.own_data import csv_rows, files
 from slurm_ft.train.titan.own_data.blocks import Block
 from slurm_ft.train.titan.own_data.files import FORMATS_HINT, BadRecord, DataFile
+from slurm_ft.util import lookup
 
 PIECE_LENGTH = 2**16
 """The characters that are tokenized at once. A tokenizer needs about 150 bytes for each."""
@@ -115,7 +116,7 @@ def _rows(block: Block, column: str | None) -> Iterator[Any]:
             columns = [column] if column in table.schema_arrow.names else None
             for batch in table.iter_batches(PARQUET_ROWS, [block.row_group], columns, use_threads=False):
                 yield from batch.to_pylist()
-    elif path.suffix.lower() == ".arrow" and path.with_name("state.json").exists():
+    elif path.suffix.lower() == ".arrow" and lookup.exists(path.with_name("state.json")):
         # load_dataset refuses the files of save_to_disk.
         with block.file.open() as stream:
             for batch in pyarrow.ipc.open_stream(stream):

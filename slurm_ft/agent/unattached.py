@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from slurm_ft import env
-from slurm_ft.node.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, program_index
+from slurm_ft.node.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, is_worker, program_index
 from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
 
@@ -184,7 +184,7 @@ def _inspect(pid: int) -> UnattachedProcess:
         cause = _cause(argv[1:index], procfs.environ(pid))
         if cause == NOT_THE_RANK and detect_launcher(argv):
             cause = NESTED_LAUNCHER
-        elif cause == NOT_THE_RANK and "--multiprocessing-fork" in argv:
+        elif cause == NOT_THE_RANK and is_worker(argv):
             cause = SPAWNED
     return UnattachedProcess(
         name=name,

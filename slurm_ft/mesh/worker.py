@@ -34,6 +34,7 @@ from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.transport.framing import FramedConnection, Header, WorkerConnection
 from slurm_ft.mesh.transport.worker_link import WorkerLink, set_link
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
+from slurm_ft.train.patches import spawning
 from slurm_ft.train.runtime import flight_records
 from slurm_ft.util import call_inputs, search_path
 
@@ -139,6 +140,7 @@ class Worker:
 
     def run(self) -> None:
         """Serves calls until the host process closes the connection."""
+        spawning.keep_fork_as_default()
         signal.signal(INTERRUPT, self._cancellations.on_interrupt)
         connected = threading.Event()
         threading.Thread(target=self._serve_loop, args=(connected,), name="slurm-ft-mesh", daemon=True).start()

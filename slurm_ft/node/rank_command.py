@@ -175,12 +175,21 @@ def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
     else:
         exists = Path(program).is_file() or Path(program).is_dir() or _has_pinned_copy(program)
         is_valid = exists and not program.endswith(".pyc")
-    # multiprocessing starts the workers of a data loader like this.
-    is_worker = program == "-c" and is_valid and command[index + 1].startswith("from multiprocessing.")
     is_own = program.endswith("slurm_ft/train/bootstrap.py")
-    if not is_valid or is_worker or is_own:
+    if not is_valid or is_worker(command) or is_own:
         return None
     return (*command[:index], BOOTSTRAP, WRAPPED, *command[index:])
+
+
+def is_worker(argv: Sequence[str]) -> bool:
+    """Returns whether multiprocessing has started this Python, as for the workers of a data loader.
+
+    That includes a fork server and its children, which are the default since Python 3.14.
+    """
+    index = program_index(argv)
+    if index is None or argv[index] != "-c" or index + 1 == len(argv):
+        return False
+    return argv[index + 1].startswith(("from multiprocessing.", "import sys; from multiprocessing.forkserver "))
 
 
 def _has_pinned_copy(script: str) -> bool:

@@ -13,17 +13,16 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft import env, optional
+from slurm_ft import optional
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.spawning import run_in_spawned_children
 from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.replicas.watching import watch_torchft
-from slurm_ft.train.runtime import attachment, automatic, flight_records, frames, progress
+from slurm_ft.train.runtime import attachment, automatic, flight_records, frames, progress, workers
 from slurm_ft.train.runtime.communication import connections, rendezvous
 from slurm_ft.train.runtime.communication.address import state_address, url_host
 from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use
@@ -35,9 +34,6 @@ from slurm_ft.train.world import wandb_runs
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
 """The adapter for each framework's module."""
-
-DUMPS_STACKS = f"import faulthandler; faulthandler.register({progress.STACKS_SIGNAL}, 2)"
-"""Gives a spawned DataLoader worker the signal handler that a forked one inherits."""
 
 
 def install(channel: progress.Channel) -> None:
@@ -53,7 +49,7 @@ def install(channel: progress.Channel) -> None:
     holdings.watch()
     mpi.watch(channel)
     wandb_runs.watch()
-    run_in_spawned_children(lambda: DUMPS_STACKS)
+    workers.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     progress.COMMANDS["dump_flight_records"] = flight_records.on_request
     progress.COMMANDS["check_activity"] = _report_activity
@@ -119,8 +115,6 @@ def _apply_patches() -> None:
     after_import(
         "torchtitan.experiments.torchft.checkpoint", lambda module: titan_patches.patch_peer_state(module, peer_state)
     )
-    if os.environ.get(env.SIGNALS_ALL):
-        after_import("torch.utils.data._utils.signal_handling", torch_patches.shield_workers)
 
 
 def _substitute_torchft_classes() -> None:

@@ -55,9 +55,16 @@ PATCHES = {
         without="files are not pinned, and a restart may overwrite checkpoints",
     ),
     "spawned_children": _python(
-        target="multiprocessing.spawn.get_preparation_data",
-        reason="Lets spawned processes, such as DataLoader workers, dump their stacks and read the pinned copies.",
-        without="a hang does not show where such workers are, and a restart reads edited files in them",
+        target="multiprocessing.spawn.get_preparation_data, multiprocessing.util.spawnv_passfds",
+        reason="Lets spawned processes, such as DataLoader workers, dump their stacks, read the pinned copies and "
+        "outlive a preemption's signal. The same holds for the children of a fork server.",
+        without="a hang does not show where such workers are, a restart reads edited files in them, and a preemption "
+        "kills them",
+    ),
+    "default_fork": _python(
+        target="multiprocessing's default start method",
+        reason="Keeps `fork` as the default in the processes of a mesh. Only since Python 3.14.",
+        without="DataLoader workers cannot use a class from the client's script",
     ),
     "pinned_reads": _python(
         target="builtins.open, io.open, tokenize._builtin_open, SourceFileLoader.get_code",

@@ -1,29 +1,96 @@
-"""Prepares the processes that multiprocessing spawns, which inherit nothing. Needs only the standard library."""
+"""Prepares the processes that multiprocessing starts without a fork of the rank. Needs only the standard library.
+
+They inherit nothing from it. Since Python 3.14, that is the default: a fork server imports the program, and the workers
+are its children.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.wrapping import wrap
+from slurm_ft.train.patches.wrapping import assign, wrap
 
-_codes: list[Callable[[], str]] = []
+Call = tuple[Callable[..., None], Callable[[], tuple[Any, ...]]]
+"""A top-level function, and what returns its arguments when a process starts. The arguments must be literals."""
+
+CALLS_FUNCTION = """
+import runpy
+try:
+    runpy.run_path({bootstrap!r})["find_own_package"]()
+    from {module} import {name}
+except (ImportError, SyntaxError):  # the program has chosen an older Python for its children
+    pass
+else:
+    {name}(*{arguments!r})
+"""
+SERVER_IMPORT = "from multiprocessing.forkserver import main; "
+"""Precedes the call of `main` in the command line of a fork server."""
+
+_in_children: list[Call] = []
+_in_server: list[Call] = []
 
 
-def run_in_spawned_children(code: Callable[[], str]) -> None:
-    """Makes each process that multiprocessing spawns run `code()`, before it imports the program."""
-    _codes.append(code)
-    after_import("multiprocessing.spawn", _patch)
+def call_in_children(function: Callable[..., None], arguments: Callable[[], tuple[Any, ...]] = tuple) -> None:
+    """Makes each spawned process call `function(*arguments())`, before it imports the program.
+
+    So does each child of a fork server, but it has the server's imports by then.
+    """
+    _in_children.append((function, arguments))
+    after_import("multiprocessing.spawn", _patch_preparation)
+
+
+def call_in_fork_server(function: Callable[..., None], arguments: Callable[[], tuple[Any, ...]] = tuple) -> None:
+    """Makes a fork server call `function(*arguments())`, before it imports the program."""
+    _in_server.append((function, arguments))
+    after_import("multiprocessing.util", _patch_server_start)
+
+
+def keep_fork_as_default() -> None:
+    """For a process that gets its code by value, which a fork server cannot import.
+
+    Unlike after `set_start_method`, the program can still choose another method.
+    """
+
+    @applying("default_fork")
+    def patch(module: ModuleType) -> None:
+        assign(module._default_context, "_default_context", module._concrete_contexts["fork"])
+
+    if sys.version_info >= (3, 14):
+        after_import("multiprocessing.context", patch)
+
+
+def _source(calls: list[Call]) -> str:
+    return "".join(
+        CALLS_FUNCTION.format(
+            bootstrap=BOOTSTRAP, module=function.__module__, name=function.__name__, arguments=arguments()
+        )
+        for function, arguments in calls
+    )
 
 
 @applying("spawned_children")
-def _patch(spawn: ModuleType) -> None:
+def _patch_preparation(spawn: ModuleType) -> None:
     @wrap("spawned_children", spawn, "get_preparation_data")
     def get_preparation_data(original: Callable[..., Any], name: str) -> Any:
-        return {**original(name), "slurm_ft": [_RunsWhenUnpickled(code()) for code in _codes]}
+        return {**original(name), "slurm_ft": _RunsWhenUnpickled(_source(_in_children))}
+
+
+@applying("spawned_children")
+def _patch_server_start(util: ModuleType) -> None:
+    @wrap("spawned_children", util, "spawnv_passfds")
+    def spawnv_passfds(original: Callable[..., Any], path: Any, args: list[Any], passfds: Any) -> Any:
+        index = args.index("-c") + 1 if "-c" in args else None
+        if index is not None and SERVER_IMPORT in args[index]:
+            args = list(args)
+            prelude = f"exec({_source(_in_server)!r}, {{}}); "
+            args[index] = args[index].replace(SERVER_IMPORT, SERVER_IMPORT + prelude, 1)
+        return original(path, args, passfds)
 
 
 class _RunsWhenUnpickled:

@@ -52,7 +52,8 @@ def shield_workers(module: Any) -> None:
     """
 
     def exit_when_told() -> None:
-        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != os.getppid():
+        rank = sys.modules["multiprocessing"].parent_process().pid  # the worker's real parent may be a fork server
+        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != rank:
             pass
         os._exit(0)
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections import ChainMap
 from collections.abc import Sequence
 
 from slurm_ft import env
-from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches.spawning import run_in_spawned_children
+from slurm_ft.train.patches.spawning import call_in_children, call_in_fork_server
 from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.world import phase, seeds
 from slurm_ft.train.world.locations import Locations
@@ -18,13 +18,6 @@ from slurm_ft.train.world.processes import FINISHED, STORAGE_TIMEOUT, ProcessLog
 from slurm_ft.train.world.recording import ReadRecorder, record_writes
 from slurm_ft.train.world.replaying import Replayer
 from slurm_ft.util.storage import retry
-
-IN_SPAWNED_CHILD = """
-import runpy
-runpy.run_path({bootstrap!r})["find_own_package"]()
-from slurm_ft.train.world.start import replay_in_child
-replay_in_child({identity!r}, {script!r}, {has_started})
-"""
 
 
 def install(command: Sequence[str]) -> str | None:
@@ -61,8 +54,7 @@ def _pin_files(identity: str, command: Sequence[str]) -> None:
             warn(key, text)
     if earlier:
         retry(Replayer, pins, locations, earlier, timeout=STORAGE_TIMEOUT).install()
-        names = {"bootstrap": BOOTSTRAP, "identity": identity, "script": locations.script}
-        run_in_spawned_children(lambda: IN_SPAWNED_CHILD.format(**names, has_started=phase.has_started))
+        _replay_in_children(identity, locations.script)
     recorder = ReadRecorder(pins, locations, earlier)
     has_started_it_first = retry(pins.claim, timeout=STORAGE_TIMEOUT)
     is_first_of_run = is_first_rank and os.environ[env.REPLICA] == "0"
@@ -71,9 +63,22 @@ def _pin_files(identity: str, command: Sequence[str]) -> None:
     record_writes(pins, locations, ChainMap(recorder.reads, earlier))
 
 
+def _replay_in_children(identity: str, script: str) -> None:
+    def arguments() -> tuple[str, str, bool]:
+        return identity, script, phase.has_started
+
+    call_in_children(replay_in_child, arguments)
+    call_in_fork_server(replay_in_child, arguments)
+
+
 def replay_in_child(identity: str, script: str, has_started: bool) -> None:
-    """Serves the parent's copies to a process that multiprocessing has spawned, which imports the script again."""
-    pins = Pins(os.environ, identity)
+    """Serves the parent's copies to a process that multiprocessing has started, which imports the script again."""
     if has_started:
         phase.note_start()
+    _serve_copies(identity, script)
+
+
+@functools.cache  # the child of a fork server has inherited them
+def _serve_copies(identity: str, script: str) -> None:
+    pins = Pins(os.environ, identity)
     Replayer(pins, Locations(os.environ, script), pins.earlier_reads()).install()

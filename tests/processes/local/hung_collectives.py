@@ -56,7 +56,7 @@ def train():
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     metrics = dist.new_group()
-    context = "spawn" if "spawn" in options else "fork"
+    context = next((method for method in ("spawn", "forkserver") if method in options), "fork")
     workers = {"num_workers": 2, "multiprocessing_context": context} if fault == "worker" and rank == 2 else {}
     for step in map(int, torch.utils.data.DataLoader(Numbers(), **workers)):
         now = fault if is_first_attempt and step == 5 else None

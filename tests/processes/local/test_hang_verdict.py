@@ -46,7 +46,7 @@ def test_skipped_collective_is_named_in_all_views(run):
     assert not (run.paths.rank_log(0, 2, 0).parent / "flight_records").exists()
 
 
-@pytest.mark.parametrize("arguments", ["operation", "worker", "worker spawn", "freeze"])
+@pytest.mark.parametrize("arguments", ["operation", "worker", "worker spawn", "worker forkserver", "freeze"])
 def test_hang_names_the_rank(run, arguments):
     job_log = train(run, *arguments.split())
     assert verdicts(run) == [expected(run, arguments.split()[0])]

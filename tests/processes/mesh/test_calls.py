@@ -104,6 +104,18 @@ def test_results_are_indexed_by_coordinates(mesh: ProcessMesh) -> None:
     assert len(set(mesh.call(os.getpid).get(TIMEOUT).values())) == 4
 
 
+def test_workers_of_a_call_can_use_code_that_was_sent_by_value(mesh: ProcessMesh) -> None:
+    def exit_code_of_worker():
+        import multiprocessing
+
+        worker = multiprocessing.Process(target=lambda: os._exit(7))
+        worker.start()
+        worker.join()
+        return worker.exitcode
+
+    assert list(mesh.call(exit_code_of_worker).get(TIMEOUT).values()) == [7] * 4
+
+
 def test_nested_slices_call_their_processes_with_ranks_from_zero(mesh: ProcessMesh) -> None:
     second = mesh.slice(replica=0).slice(host=1)
     assert second.sizes == {"gpu": 2}

@@ -63,4 +63,5 @@ def train(folder, wrapper, stage=0, width=16, **options):
     return model, kept.count
 
 
-harness.main(train)
+if __name__ == "__main__":
+    harness.main(train)

@@ -136,4 +136,5 @@ def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment
     ]
 
 
-harness.main(train)
+if __name__ == "__main__":
+    harness.main(train)

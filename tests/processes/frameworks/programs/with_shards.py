@@ -97,4 +97,5 @@ def train(folder, wrapper, **options):
     return model, None
 
 
-harness.main(train)
+if __name__ == "__main__":
+    harness.main(train)

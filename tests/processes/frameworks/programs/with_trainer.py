@@ -90,4 +90,5 @@ def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loo
     return model, [[entry.get(key) for key in keys] for entry in trainer.state.log_history]
 
 
-harness.main(train)
+if __name__ == "__main__":
+    harness.main(train)

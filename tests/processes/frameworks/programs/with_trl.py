@@ -27,4 +27,5 @@ def train(folder):
     return model, None
 
 
-harness.main(train)
+if __name__ == "__main__":
+    harness.main(train)

@@ -73,20 +73,24 @@ def test_restart_gets_deleted_files(project, command):
 
 
 SPAWNS = """
-import multiprocessing
+import multiprocessing, sys
 def work():
     print("old")
 if __name__ == "__main__":
-    multiprocessing.get_context("spawn").Process(target=work).start()
+    context = multiprocessing.get_context(sys.argv[1])
+    worker = context.Process(target=work)
+    worker.start()
+    worker.join()
 """
 
 
-def test_spawned_workers_get_the_pinned_script(project):
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_spawned_workers_get_the_pinned_script(project, method):
     start(project, {"train.py": SPAWNS})
-    project.output("train.py")
+    project.output("train.py", method)
     edit(project, {"train.py": SPAWNS})
     project.restart()
-    assert project.output("train.py") == ["old"]
+    assert project.output("train.py", method) == ["old"]
 
 
 def test_later_zygotes_import_what_the_first_did_unless_that_was_edited(project):

@@ -24,6 +24,7 @@ GPU_ABORT = re.compile(
     r"(?:.*\n){0,100}?"  # some builds of ROCr print a memory map
     r"Fatal Python error: .*\n"
     r"(?:\n(?P<stack>.*hread 0x.*\n(?:  .*\n){0,12})(?:  .*\n)*)+"  # the last thread is the main one
+    r"(?:\nCurrent thread's C stack trace .*\n(?:  .*\n)*)?"  # since Python 3.14
     r"(?:\nExtension modules: .*\n)?"
 )
 """The output of a Python process that ROCr has aborted. `stack` has the innermost frames of the main thread."""

@@ -19,12 +19,14 @@ import importlib.abc
 import importlib.machinery
 import importlib.util
 import json
+import linecache
 import os
 import pkgutil
 import random
 import runpy
 import signal
 import sys
+import textwrap
 import time
 import traceback
 from types import CodeType, ModuleType, TracebackType
@@ -99,7 +101,7 @@ def _run(arguments: list[str]) -> None:
         runpy._run_module_as_main(arguments[1], alter_argv=True)  # type: ignore[attr-defined]
     elif first == "-c":
         sys.argv = ["-c", *arguments[2:]]
-        code = _compile(arguments[1].encode(), "<string>")
+        code = _compile_command(arguments[1])
         exec(code, _reset_main())
     elif _has_main(first):
         sys.argv = list(arguments)
@@ -115,6 +117,17 @@ def _run(arguments: list[str]) -> None:
 
 def _compile(source: bytes, file: str) -> CodeType:
     return compile(source, file, "exec", dont_inherit=True)  # do not pass on this file's `from __future__`
+
+
+def _compile_command(source: str) -> CodeType:
+    """Compiles the argument of `python -c`."""
+    if sys.version_info >= (3, 14):
+        source = textwrap.dedent(source)
+    code = _compile(source.encode(), "<string>")
+    if sys.version_info >= (3, 13):  # tracebacks show its lines
+        with contextlib.suppress(AttributeError, TypeError):
+            linecache._register_code(code, source, "<string>")
+    return code
 
 
 def _reset_main(**more_names: str) -> dict[str, Any]:

@@ -15,6 +15,9 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1]
 MANUAL = PACKAGE / "docs"
+NEWEST_PYTHON = (3, 13)
+NEEDS_OLDER_PYTHON = {"torchft": "torchft", "torchtitan": "torchft", "monarch": "Monarch"}
+"""For each extra that cannot be installed after NEWEST_PYTHON, the library that has no build for it."""
 
 
 def site_wheel() -> Path | None:
@@ -27,10 +30,14 @@ def site_wheel() -> Path | None:
 
 
 def install_hint(extra: str, *pip_arguments: str) -> str:
-    """Returns a hint that ends with the command that installs an extra of slurm-ft.
+    """Returns a hint that ends with the command that installs an extra of slurm-ft, if this Python can have it.
 
     `pip_arguments` replace the extra's requirements where slurm-ft is already installed.
     """
+    if extra in NEEDS_OLDER_PYTHON and sys.version_info[:2] > NEWEST_PYTHON:
+        newest = ".".join(map(str, NEWEST_PYTHON))
+        reason = f"{NEEDS_OLDER_PYTHON[extra]} supports Python only up to {newest}"
+        return f"{reason}, so install slurm-ft with the extra `{extra}` into an environment with that Python"
     if wheel := site_wheel():
         command = shlex.join(["pip", "install", f"{wheel}[{extra}]"])
         return f"unload the site's slurm-ft, and install a copy into your own environment: {command}"

@@ -125,10 +125,11 @@ class ImportScan:
         where = f"{module.path}:{getattr(node, 'lineno', 0)}"
         match node:
             case ast.Import() | ast.ImportFrom():
+                is_lazy = getattr(node, "is_lazy", False)  # since Python 3.15
                 for alias in node.names:
                     imported = module.resolve(node, alias)
                     module.bind(imported)
-                    self._import(imported.step.removesuffix(":*"), certain, where)
+                    self._import(imported.step.removesuffix(":*"), certain and not is_lazy, where)
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 self._definitions.setdefault(node.name, []).append((module, node.body))
             case ast.ClassDef():
@@ -201,7 +202,9 @@ class ImportScan:
     def _assign(self, target: ast.expr, value: str | Path | None, module: SourceModule, where: str) -> None:
         """Handles an assignment or a deletion. `value` is None unless it is a known string or path."""
         name = module.qualify(target.value if isinstance(target, ast.Subscript) else target)
-        if isinstance(target, ast.Name):
+        if isinstance(target, ast.Name) and target.id == "__lazy_modules__":
+            self._stop(where)
+        elif isinstance(target, ast.Name):
             module.assign(target.id, value)
         elif isinstance(target, ast.Tuple | ast.List):
             self._visit_all(target.elts, module, certain=False)

@@ -8,7 +8,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from slurm_ft.train.patches.registry import PATCHES
@@ -20,6 +21,16 @@ def require(owner: Any, *names: str) -> None:
         getattr(owner, name)
 
 
+def parameters_of(function: Callable[..., Any], follow_wrapped: bool = True) -> Mapping[str, inspect.Parameter]:
+    """Returns a function's parameters without evaluating their annotations, which may name what was never imported."""
+    options: dict[str, Any] = {"follow_wrapped": follow_wrapped}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.FORWARDREF
+    return inspect.signature(function, **options).parameters
+
+
 def mismatch(owner: Any, name: str, *parameters: str, more: bool = False) -> str:
     """Returns how the function `name` of a class or module differs from one with these first parameters, or "".
 
@@ -29,7 +40,7 @@ def mismatch(owner: Any, name: str, *parameters: str, more: bool = False) -> str
     function = getattr(owner, name, None)
     if not callable(function):
         return f"{label} does not exist"
-    found = list(inspect.signature(function).parameters.values())
+    found = list(parameters_of(function).values())
     named = [each for each in found if each.name != "self" and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
     first = tuple(each.name for each in named[: len(parameters)])
     takes_any = any(each.kind is each.VAR_POSITIONAL for each in found)

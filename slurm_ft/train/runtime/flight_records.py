@@ -33,6 +33,7 @@ COLLECT_TIMEOUT = 3.0
 MAX_COLLECTIVES = 100
 """The most collectives in a summary, which must fit in a packet."""
 GLOO_ERROR = "gloo/transport"
+GLOO_TIMEOUT = "Timed out waiting"
 BACKEND_ERROR = re.compile(f"{GLOO_ERROR}|NCCL|collective operation timeout")
 VARIABLE_SIZES = re.compile(r"to_?all|^(gather|scatter)|sparse|coalesced")
 """The operations whose inputs may differ between the ranks."""
@@ -91,7 +92,9 @@ def after_error(error: BaseException) -> None:
         if not causes:
             return
         dumps = _read(with_frames=False)
-        if any(_has_waited_long(dump["entries"][-1]) for dump in dumps.values()):
+        has_waited_long = any(_has_waited_long(dump["entries"][-1]) for dump in dumps.values())
+        # After `set_timeout`, the records of torch 2.16's gloo still have the group's first timeout.
+        if has_waited_long or (dumps and GLOO_TIMEOUT in str(causes[-1])):
             after_timeout(last_has_failed=_is_of_gloo_collective(causes[-1]))
 
 

@@ -9,7 +9,6 @@ nothing.
 
 from __future__ import annotations
 
-import inspect
 import pickle
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,6 +17,7 @@ import torch
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import EXTRA_STATE_KEY, has_shards, state_dict_authors
+from slurm_ft.train.patches.wrapping import parameters_of
 from slurm_ft.train.state import codec, tensor_bytes
 from slurm_ft.train.state.shards import State
 from slurm_ft.wire.peer_stream import TransportError
@@ -88,8 +88,9 @@ class _AddedEntries:
         for key in entries.keys() - self._aliases(entries):
             del entries[key]
         entries.update(added)
-        has_option = "strict" in inspect.signature(self._module.load_state_dict).parameters
-        takes_any = inspect.getfullargspec(self._module.load_state_dict).varkw is not None
+        has_option = "strict" in parameters_of(self._module.load_state_dict)
+        outermost = parameters_of(self._module.load_state_dict, follow_wrapped=False)
+        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in outermost.values())
         if has_option or takes_any:
             self._module.load_state_dict(entries, strict=False)
         else:

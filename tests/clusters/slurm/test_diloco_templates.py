@@ -14,6 +14,7 @@ import pytest
 from slurm_ft import Run
 from slurm_ft.cli.templates import text
 from tests.processes.train import narrow_llama
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
@@ -124,6 +125,7 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path):
 
 @pytest.mark.compares
 @pytest.mark.usefixtures("impatient_cluster")
+@needs_torchft
 def test_detached_mesh_survives_a_process_its_head_node_and_a_time_limit(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=2, processes=1)
 

@@ -20,6 +20,7 @@ from slurm_ft.testing.devcluster import DevCluster
 from tests.clusters.slurm.jobs import PROGRAMS, Job, job_ids
 from tests.clusters.slurm.managed_job import SECONDS, Managed
 from tests.support.processes import lives
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import wait_until
 
 QUICK = Policy(kill_grace=1.0, stop_grace=2.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
@@ -32,6 +33,7 @@ def _committed(job: Job, replica: int) -> list[Event]:
 
 @pytest.mark.usefixtures("impatient_cluster")
 @pytest.mark.compares
+@needs_torchft
 def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",

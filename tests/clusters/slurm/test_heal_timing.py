@@ -12,6 +12,7 @@ import pytest
 from slurm_ft.testing.devcluster import DevCluster
 from tests.clusters.slurm.host_check import check
 from tests.gpus.native.marks import needs_libfabric
+from tests.support.requirements import needs_torchft
 
 DAMAGING_RANK = """
 import sys
@@ -29,6 +30,7 @@ if "-m" in sys.argv:
 
 
 @pytest.mark.compares
+@needs_torchft
 def test_tcp_is_timed_and_a_fallback_is_unavailable(devcluster: DevCluster, tmp_path: Path) -> None:
     result = check(devcluster, tmp_path, "--network", SLURM_FT_STATE_TRANSPORT="fabric:nosuch")
     assert (result.stderr, result.returncode) == ("", 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import re
 import subprocess
 import sys
@@ -11,14 +10,12 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.testing.devcluster import DevCluster
+from tests.support.requirements import needs_monarch
 from tests.support.waiting import STARTUP, wait_until
 
 PROGRAM = Path(__file__).with_name("programs") / "monarch_program.py"
 
-pytestmark = pytest.mark.skipif(
-    not all(map(importlib.util.find_spec, ("monarch", "trustme"))),
-    reason="Monarch is not installed here (slurm-ft[monarch])",
-)
+pytestmark = needs_monarch
 
 
 @pytest.mark.usefixtures("impatient_cluster")

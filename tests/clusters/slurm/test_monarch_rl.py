@@ -15,7 +15,10 @@ from slurm_ft import Run
 from slurm_ft.cli.templates import text
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.train.recovery.last_save import last_save
+from tests.support.requirements import needs_monarch
 from tests.support.waiting import STARTUP, wait_until
+
+pytestmark = needs_monarch
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROBED = r"async def (generate|gradient|update|evaluate|sample|save)\(.*\n"

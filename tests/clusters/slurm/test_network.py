@@ -27,6 +27,7 @@ from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.wire.channel import Server, make_keys
 from tests.clusters.slurm.jobs import PROGRAMS, Job
 from tests.support.networks import bare_network
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import STARTUP, WaitTimeout, wait_until
 
 TIMEOUTS = "600,600,5"
@@ -223,6 +224,7 @@ def test_agent_reconnects_promptly_after_a_partition(cluster: DevCluster, tmp_pa
 
 
 @pytest.mark.compares
+@needs_torchft
 def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     hold = tmp_path / "hold-2"
     for replica in range(3):

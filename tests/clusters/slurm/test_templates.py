@@ -20,6 +20,7 @@ from slurm_ft.testing.devcluster import DevCluster
 from tests.clusters.slurm.batch_run import BatchRun
 from tests.clusters.slurm.jobs import SLURM_FT
 from tests.clusters.slurm.user_folder import Folder
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import STARTUP, wait_until
 
 # With a minimum of one, the first replica can finish these few steps before the other has started.
@@ -84,6 +85,7 @@ def folder(devcluster: DevCluster, tmp_path: Path) -> Folder:
     "name",
     [pytest.param(name, marks=pytest.mark.long) if name in LONG else name for name in OPTIONS],
 )
+@needs_torchft
 def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     folder.call(SLURM_FT, "templates", "copy", name)
     steps = ("--steps", "12", "--sync-steps", "6") if name == "torchtitan_diloco" else ("--steps", "4")

@@ -13,6 +13,7 @@ import slurm_ft.train
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
 from tests.processes.train import narrow_llama
+from tests.support.requirements import needs_torchft
 
 PAGE = (Path(__file__).parents[3] / "docs" / "titan.md").read_text()
 ASSETS = Path(slurm_ft.train.__file__).with_name("assets")
@@ -36,6 +37,7 @@ def committed(job, attempt, replica=1):
 
 @pytest.mark.compares
 @pytest.mark.usefixtures("impatient_cluster")
+@needs_torchft
 def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp_path):
     tokenizer = tmp_path / "tokenizer"
     tokenizer.symlink_to(ASSETS)
@@ -77,6 +79,7 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     assert float(first) == float(second) == pytest.approx(float(result.stdout), abs=0.0005)
 
 
+@needs_torchft
 def test_a_config_that_does_not_fit_is_refused_before_it_is_queued(submit):
     job = submit("--replicas", "2", "--ranks-per-node", "2", "--", "titan", "--config", "llama3_70b")
     assert "(tensor_parallel_degree=8) does not fit 2 ranks per replica" in job.finish(2)

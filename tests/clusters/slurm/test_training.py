@@ -14,6 +14,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import event_log
 from slurm_ft.testing.devcluster import DevCluster
 from tests.clusters.slurm.jobs import ENDLESS, PROGRAMS, SLURM_FT, job_ids, processes_with
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import STARTUP
 
 
@@ -25,6 +26,7 @@ def test_run_exits_with_0_when_all_replicas_succeed(submit) -> None:
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 
+@needs_torchft
 def test_replica_survives_two_kills_in_a_row(submit, tmp_path) -> None:
     """Uses a plain torchft script."""
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))

@@ -3,6 +3,7 @@
 import copy
 import pickle
 import shutil
+import sys
 import types
 
 import pytest
@@ -11,14 +12,13 @@ torch = pytest.importorskip("torch")
 
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train import notices  # noqa: E402
-from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
 from slurm_ft.train.single_replica import catalog, journal, step_state  # noqa: E402
 from slurm_ft.train.single_replica.adapters import trainer_log  # noqa: E402
 from slurm_ft.train.single_replica.adapters.protector import StatefulFunctions  # noqa: E402
 from slurm_ft.train.single_replica.jit import shares, store  # noqa: E402
 from slurm_ft.train.single_replica.state import rank_state  # noqa: E402
 from slurm_ft.train.single_replica.state.parallelism import find_sources  # noqa: E402
-from slurm_ft.train.state import codec  # noqa: E402
+from slurm_ft.train.state import codec, module_state  # noqa: E402
 
 
 @pytest.fixture(autouse=True)
@@ -274,6 +274,7 @@ class WithUnsafeObject(WithTensor):
 
 @pytest.mark.parametrize("kind", [WithTensor, WithOverride, WithUnsafeObject])
 def test_peer_gets_the_module_state_or_the_log_says_why_not(kind, capsys):
+    ReplicatedState = pytest.importorskip("slurm_ft.train.replicas.optimizer.state").ReplicatedState
     donor = Training(kind)
     donor.forward()
     skeleton, tensors = codec.flatten(ReplicatedState(donor.model, [donor.optimizer], {}).for_peer())
@@ -370,3 +371,14 @@ def test_survivors_with_different_buffers_never_mix_them(open_store, tmp_path, m
     assert all(written[0][piece] == written[1][piece] for piece in common)
     second = restored(WithQueue, open_store, tmp_path / "2")
     assert second.has_count(2) and (second.layer.queue == 2).all()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+def test_annotations_of_load_state_dict_are_not_evaluated():
+    class Net(torch.nn.Linear):
+        def load_state_dict(self, state: OnlyForTypeCheckers, strict=True):  # noqa: F821
+            self.loaded = state["count"], strict
+
+    net = Net(1, 1)
+    module_state._AddedEntries(net).load({"count": 3})
+    assert net.loaded == (3, False)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import re
 import signal
@@ -20,11 +19,10 @@ from slurm_ft.observe import report
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster_config import find_programs
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import wait_until
 
 BENCH = Path(__file__).parents[3] / "scripts" / "bench"
-
-needs_torchft = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 
 
 def run(name: str, *arguments: str) -> tuple[str, str]:

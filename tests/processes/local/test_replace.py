@@ -11,6 +11,7 @@ import slurm_ft
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import RunFailed
 from tests.processes.local.running import PYTHON
+from tests.support.requirements import needs_torchft
 
 SAVES = """
 import time
@@ -109,6 +110,7 @@ def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
 
 
 @pytest.mark.compares
+@needs_torchft
 def test_a_replica_that_the_quorum_needs_leaves_right_after_a_commit(run):
     command = (PYTHON, str(Path(__file__).with_name("programs") / "catch_up.py"), "diloco")
     for name in ("compile", "transfer"):

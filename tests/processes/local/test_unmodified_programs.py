@@ -185,6 +185,7 @@ def test_forked_ddp_rank_can_recreate_its_process_group_twenty_times(run: Run) -
     assert run.ended()[0] == 0
 
 
+@pytest.mark.cold  # a warm zygote skips the finalization, and recent Triton then reports leaks in the log
 def test_a_program_can_open_stores_on_ports_of_its_own(run: Run) -> None:
     run.environment["PORTS"] = f"{free_port()} {free_port()}"
     start_program(run, STORES, "--ranks-per-node=2")

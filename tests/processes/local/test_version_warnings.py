@@ -8,6 +8,7 @@ import pytest
 
 from slurm_ft.train.patches.registry import PATCHES
 from tests.processes.local.running import PYTHON
+from tests.support.requirements import needs_torchft
 
 UNTESTED = "torch version 9.0.0 is untested"
 LOST = PATCHES["loads"].without
@@ -70,6 +71,7 @@ TESTED = "`pip install torchtitan==0.3.0`"
 """For the torch of CI."""
 
 
+@needs_torchft
 def test_a_newer_torchtitan_that_fails_the_check_is_refused_with_its_version(run):
     install(run, "torchtitan", "0.9.0")
     result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan")
@@ -95,6 +97,7 @@ def test_a_rank_that_fails_with_a_newer_torchtitan_says_so_first(run):
     assert f"first failure: rank 0 exited with code 1: RuntimeError: {NEWER}, and slurm-ft fails with it" in output
 
 
+@needs_torchft
 def test_submit_warns_about_a_path_that_titan_may_not_find(run):
     result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan", "--tokenizer-path=no-such-model")
     assert result.returncode == 0 and "'no-such-model' does not exist" in result.stderr

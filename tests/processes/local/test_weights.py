@@ -12,9 +12,10 @@ import pytest
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.util.files import write_json
 from tests.processes.local.running import Run
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import WaitTimeout
 
-pytestmark = pytest.mark.compares
+pytestmark = [pytest.mark.compares, needs_torchft]
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
 
 

@@ -12,6 +12,7 @@ from slurm_ft import Run
 from slurm_ft.mesh import lasting_memory
 from tests.gpus.native import toolchain
 from tests.processes.mesh.manual_examples import ROOT, examples, output_of
+from tests.support.requirements import needs_torchft
 
 TEMPLATE = ROOT / "sbatch_templates" / "mesh_train.py"
 
@@ -31,6 +32,7 @@ KILL = """\
 
 @pytest.mark.compares
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+@needs_torchft
 def test_training_example_with_a_kill_gives_the_model_of_plain_pytorch(tmp_path: Path) -> None:
     import torch
 

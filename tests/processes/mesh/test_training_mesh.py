@@ -18,6 +18,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.train import keep, last_save, on_save, report
 from slurm_ft.train.runtime.communication import connections
 from tests.support.processes import lives
+from tests.support.requirements import needs_torchft
 from tests.support.waiting import STARTUP, wait_until
 
 pytestmark = pytest.mark.usefixtures("pickled_by_value")
@@ -307,6 +308,7 @@ def fit_as_rank():
 
 
 @pytest.mark.compares
+@needs_torchft
 def test_a_finished_torchft_training_is_not_repeated(start):
     mesh = start(hosts=2, replicas=2, policy=Policy(finish_grace=0.5), preload=TORCH)
     first = mesh.slice(replica=0)

@@ -7,6 +7,9 @@ from datetime import timedelta
 
 import numpy
 import pytest
+
+pytest.importorskip("torchft")
+
 import torch
 import torch.distributed as dist
 import torchft

@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+pytest.importorskip("torchft")
+
 import torch
 
 from slurm_ft import env

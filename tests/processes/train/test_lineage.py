@@ -4,6 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
+
+pytest.importorskip("torchft")
+
 import torch
 import torchft
 from torchft._torchft import LighthouseServer

@@ -143,6 +143,18 @@ def test_second_loop_continues_the_epoch_and_a_short_epoch_gets_a_warning(monkey
     assert "must come from kept.count" in notices._warnings["short_epoch"]
 
 
+def test_loop_that_zip_has_ended_is_no_break():
+    epochs = Epochs(DataPosition())
+    breaks = []
+    epochs.on_break.subscribe(lambda: breaks.append(batch))
+    for _, batch in zip(range(2), epochs.batches(range(9), None, 0), strict=False):  # noqa: B007
+        pass
+    for batch in epochs.batches(range(9), 1, 0):
+        if batch == 5:
+            break
+    assert breaks == [5]
+
+
 def test_loop_that_has_caught_an_error_within_a_step_goes_on(attempt):
     assert attempt(ends_before=lambda batch: batch > ENDS_AT) == [1, 2, 3]
     assert attempt() == [4, 5, 6]

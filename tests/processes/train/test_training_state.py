@@ -5,6 +5,7 @@ import copy
 import pytest
 
 torch = pytest.importorskip("torch")
+pytest.importorskip("torchft")
 
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
 

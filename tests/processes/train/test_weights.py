@@ -10,6 +10,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+
+pytest.importorskip("torchft")
+
 import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 

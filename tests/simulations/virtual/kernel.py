@@ -35,6 +35,7 @@ class Thread(greenlet):
         super().__init__(target, process.kernel.scheduler)
         self.process = process
         self.loop = None
+        self.task = None
         self.turn = 0  # counts the times it has run, to discard wakeups that were meant for an earlier wait
         self.is_daemon = True
         self.on_end: list[Callable[[], object]] = []
@@ -69,11 +70,16 @@ class Thread(greenlet):
         environ = os.environ
         os.environ = self.process.environ  # noqa: B003
         asyncio._set_running_loop(self.loop)
+        if self.task is not None:  # since Python 3.14, a real thread has one current task for all its loops
+            asyncio._enter_task(self.loop, self.task)
         self.process.on_enter()
         try:
             switch()
         finally:
             self.loop = asyncio._get_running_loop()
+            self.task = asyncio.current_task() if self.loop is not None else None
+            if self.task is not None:
+                asyncio._leave_task(self.loop, self.task)
             asyncio._set_running_loop(None)
             os.environ = environ  # noqa: B003
         if self.dead:

@@ -26,6 +26,9 @@ class Lock:
         self._held = True
         return True
 
+    def locked(self) -> bool:
+        return self._held
+
     def release(self) -> None:
         self._held = False
         notify(self._wakers)

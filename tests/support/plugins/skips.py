@@ -16,6 +16,8 @@ EXPECTED = (
     r"torch 2\.16 has only nccl2$",
     r".* has no --stepmgr$",
     r"no nccl\.h here",
+    # scripts/dev/python_check covers these.
+    r"needs Python 3\.1[45]$",
     # These come from Debian experimental and sid, which change daily.
     r"the ROCm headers cannot be fetched",
     r"HIP's runtime cannot be fetched",

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,8 @@ def steps(tmp_path, monkeypatch):
         ("def unused(): os.environ['A'] = '1'", "peft"),
         ("import random\nrandom.seed(0)", "? peft"),
         ("if x: import trl", "peft"),
+        ("__lazy_modules__ = ['peft']", ""),
+        ("lazy import trl", "peft" if sys.version_info >= (3, 15) else ""),
         ("os.environ['CUDA_VISIBLE_DEVICES'] = os.environ['LOCAL_RANK']", ""),
         ("os.environ.update(settings)", ""),
         ("import torch\nfrom dotenv import load_dotenv\nload_dotenv()", "torch"),

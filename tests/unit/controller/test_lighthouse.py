@@ -14,6 +14,7 @@ from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout, uses_sync_intervals
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.run_folder.paths import RunPaths
+from tests.support.requirements import needs_torchft
 
 
 @pytest.mark.parametrize(
@@ -25,6 +26,7 @@ from slurm_ft.run_folder.paths import RunPaths
         (("./train.sh",), 2, False),
     ],
 )
+@needs_torchft
 def test_python_replicas_without_a_lighthouse_get_a_warning(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...], replicas: int, warns: bool
 ) -> None:
@@ -36,6 +38,7 @@ def test_python_replicas_without_a_lighthouse_get_a_warning(
 
 
 @pytest.mark.parametrize("has_torch", [False, True])
+@needs_torchft
 def test_hint_installs_torchfts_dependencies_only_beside_torch(monkeypatch, has_torch):
     monkeypatch.setattr(lighthouse, "extension_path", lambda: None)
     if not has_torch:
@@ -45,6 +48,7 @@ def test_hint_installs_torchfts_dependencies_only_beside_torch(monkeypatch, has_
     assert ("--no-deps" in warning) is not has_torch
 
 
+@needs_torchft
 def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     assert lighthouse.extension_path() is not None
     monkeypatch.setattr("sys.path", [str(tmp_path)])

@@ -11,6 +11,7 @@ import pytest
 
 import slurm_ft
 from slurm_ft.errors import SlurmFTError
+from tests.support.requirements import needs_torchft
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "jobs.md").read_text(encoding="utf-8")
@@ -25,7 +26,9 @@ def test_a_name_of_the_page_is_one_of_the_package(name: str) -> None:
     assert name in dir(slurm_ft)
 
 
-@pytest.mark.parametrize("package", ["slurm_ft", "slurm_ft.mesh", "slurm_ft.native", "slurm_ft.train"])
+@pytest.mark.parametrize(
+    "package", ["slurm_ft", "slurm_ft.mesh", "slurm_ft.native", pytest.param("slurm_ft.train", marks=needs_torchft)]
+)
 def test_what_a_package_offers_can_be_imported(package: str) -> None:
     """Also what is imported only when it is asked for."""
     module = importlib.import_module(package)

@@ -168,7 +168,7 @@ def test_checkpoints_are_at_most_an_hour_apart_unless_they_are_slow(rate) -> Non
         (["--parameters", "8GB"], "`8GB` is not a count"),
         (["--mode", "per-step", "--sync-steps", "5"], "remove --sync-steps"),
         (["--spares", "64"], "leave too few"),
-        (["--mtbf-host", "1min"], "cannot simulate a failure every 0.937 s for 10 h"),
+        (["--mtbf-host", "50s"], "cannot simulate a failure every 0.781 s for 10 h"),
         (["--step", "4"], "`4` is not a duration; write for example 90s"),
         (["--mtbf-host", "0h"], "`0h` is out of range"),
     ],

@@ -12,10 +12,10 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def locked() -> dict[str, list[str]]:
+def locked(file: str = "constraints.txt") -> dict[str, list[str]]:
     """Each package with its versions: some differ from one Python to the next."""
     versions: dict[str, list[str]] = {}
-    for line in (ROOT / "scripts" / "constraints.txt").read_text(encoding="utf-8").splitlines():
+    for line in (ROOT / "scripts" / file).read_text(encoding="utf-8").splitlines():
         if not line.startswith("#"):
             name, version = line.partition(";")[0].strip().split("==")
             versions.setdefault(name, []).append(version)
@@ -36,6 +36,13 @@ def test_a_version_is_locked_that_the_metadata_allows(need: Requirement) -> None
     versions = locked()[re.sub("[-_.]+", "-", need.name.lower())]
     assert versions
     assert all(need.specifier.contains(version) for version in versions), "run scripts/dev/lock"
+
+
+def test_latest_versions_are_locked_that_the_metadata_allows():
+    latest = locked("constraints-latest.txt")
+    for need in required(("dev",)):
+        versions = latest[re.sub("[-_.]+", "-", need.name.lower())]
+        assert all(need.specifier.contains(version) for version in versions), "run scripts/dev/lock"
 
 
 def test_torch_is_locked_without_the_build_of_one_machine() -> None:

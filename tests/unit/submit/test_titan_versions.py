@@ -8,6 +8,7 @@ import pytest
 from slurm_ft import Cluster, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.submit import titan_check
+from tests.support.requirements import needs_torchft
 from tests.unit.submit.command_line import call
 
 CONFLICT = "torchtitan needs another torch"
@@ -68,6 +69,7 @@ def test_script(text, code):
     assert not code or result.output.count(CONFLICT) == 1
 
 
+@needs_torchft
 def test_python_api():
     with pytest.raises(UsageError, match=CONFLICT):
         Cluster("local").submit(RunSpec("titan", ReplicaSpec(("titan",))))

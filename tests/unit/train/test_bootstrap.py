@@ -10,7 +10,6 @@ import sys
 import textwrap
 import zipfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -20,20 +19,14 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.node.rank_command import rank_argv
 from slurm_ft.run_folder.postmortem import read_error
 from slurm_ft.util.processes import die_with_parent
-
-OURS = ("SLURM_FT", "TORCHELASTIC", "PYTHON")
-CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(OURS)}
+from tests.support.requirements import needs_torchft
+from tests.unit.train.bootstrapped import CLEAN, observed, write
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
-
-
-def write(path: Path, code: str) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(textwrap.dedent(code))
 
 
 def call(command: list[str], **environment: str) -> subprocess.CompletedProcess[str]:
@@ -164,6 +157,11 @@ def test_code_in_the_command_line(folder: Path) -> None:
     same("-c", "import nothing_like_this")
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+def test_indented_code_in_the_command_line(folder: Path) -> None:
+    assert same("-c", "\n  print(1)\n  print(2)\n").stdout == "1\n2\n"
+
+
 def test_a_module(folder: Path) -> None:
     write(folder / "pkg" / "__init__.py", "")
     write(folder / "pkg" / "mod.py", PRINT_PATHS)
@@ -265,42 +263,6 @@ def test_any_error_file_can_be_read(tmp_path: Path, text: str, found: tuple[str,
 # --- what is observed --------------------------------------------------------------------------------------------
 
 
-def observed(
-    folder: Path, code: str, *arguments: str, rank: int = 1, **environment: str
-) -> tuple[list[dict[str, Any]], str]:
-    """The packets that a rank sends, and its output."""
-    import socket
-
-    write(folder / "x.py", code)
-    name = f"@slurm-ft-test-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
-        server.bind("\0" + name[1:])
-        server.listen()
-        server.settimeout(20)
-        process = subprocess.Popen(
-            rank_argv([sys.executable, *(arguments or ["x.py"])], sys.executable),
-            env={
-                **CLEAN,
-                "SLURM_FT_SOCKET": name,
-                "RANK": str(rank),
-                "MASTER_ADDR": "127.0.0.1",
-                "MASTER_PORT": "1",
-                **environment,
-            },
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-        connection, _ = server.accept()
-        with connection, process:
-            packets = []
-            while packet := connection.recv(60_000):
-                packets.append(json.loads(packet))
-            out, _ = process.communicate(timeout=20)
-    # For the packet "attached", see tests/processes/local/test_attachment.py.
-    return [packet for packet in packets if packet["type"] != "attached"], out
-
-
 TORCHFT = """
     import logging
     logging.basicConfig(level=logging.INFO)
@@ -376,6 +338,7 @@ def test_a_python_without_slurm_ft_is_observed_and_can_import_ours(folder: Path)
     assert slurm_ft.train.__file__ in out.splitlines()
 
 
+@needs_torchft
 def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
     code = (
         "import sys; sys.modules.update(dict.fromkeys(['click', 'cloudpickle', 'jinja2', 'submitit', 'zmq']))\n"
@@ -395,7 +358,7 @@ def test_agents_slurm_ft_takes_precedence_over_an_installed_one(folder: Path) ->
 
 
 def test_hooks_work_in_an_old_python(folder: Path) -> None:
-    write(folder / "old" / "sitecustomize.py", "import dataclasses; del dataclasses.dataclass")
+    write(folder / "old" / "sitecustomize.py", "import dataclasses, traceback; del dataclasses.dataclass")
     code = "import sys; assert 'slurm_ft.train.recovery.saver' not in sys.modules\n" + textwrap.dedent(TORCHFT)
     packets, out = observed(folder, code, PYTHONPATH=f"{folder}/old")
     assert len(packets) == 5, out

@@ -9,6 +9,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+
+pytest.importorskip("torchft")
+
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp

@@ -16,6 +16,11 @@ from slurm_ft.util.installation import install_hint, native_build_hint
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.fixture(autouse=True)
+def python_of_torchft(monkeypatch):
+    monkeypatch.setattr(installation, "NEWEST_PYTHON", sys.version_info[:2])
+
+
 def command(hint):
     return shlex.split(hint.rpartition(": ")[2])
 
@@ -24,6 +29,12 @@ def test_own_environment_gets_the_requirements_of_the_extra():
     assert command(install_hint("metrics")) == [sys.executable, "-m", "pip", "install", "prometheus-client>=0.20"]
     assert {"torchft==0.2.0", "tokenizers<1"} <= set(command(install_hint("torchtitan")))
     assert command(install_hint("torchft", "--no-deps", "x"))[4:] == ["--no-deps", "x"]
+
+
+def test_python_that_is_too_new_for_an_extra_gets_no_pip_command(monkeypatch):
+    monkeypatch.setattr(installation, "NEWEST_PYTHON", (3, 10))
+    assert install_hint("torchtitan").startswith("torchft supports Python only up to 3.10, so install slurm-ft with")
+    assert command(install_hint("top"))[-1] == "textual"
 
 
 def test_environment_without_pip(monkeypatch):

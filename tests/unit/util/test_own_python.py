@@ -16,6 +16,7 @@ import pytest
 from slurm_ft.submit.batch_script import JOB_ENTRY
 from slurm_ft.util.installation import PACKAGE
 from slurm_ft.util.own_python import own_python
+from tests.support.requirements import needs_torchft
 
 SITE_PACKAGES = sysconfig.get_path("purelib")
 THIS_PYTHON = f"lib/python{sysconfig.get_python_version()}/site-packages"
@@ -88,6 +89,7 @@ def test_launched_program_loads_slurm_ft_without_the_project(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("suits", [True, False])
+@needs_torchft
 def test_lighthouse_is_that_of_the_ranks_if_it_can_load(tmp_path: Path, suits: bool) -> None:
     theirs = offer(tmp_path / "theirs", "torchft/__init__")
     (theirs / "torchft-9.0.dist-info").mkdir()

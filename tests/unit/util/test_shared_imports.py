@@ -37,6 +37,7 @@ print(*(name for name in added if not name.startswith("_")))
 
 ALLOWED = {
     "argparse",
+    "array",
     "ctypes",
     "decimal",
     "difflib",
@@ -47,6 +48,7 @@ ALLOWED = {
     "glob",
     "hashlib",
     "hmac",
+    "ipaddress",
     "json",
     "mmap",
     "numbers",
@@ -57,6 +59,8 @@ ALLOWED = {
     "termios",
     "tomllib",
     "unicodedata",
+    "urllib",
+    "zipfile",
 }
 """What slurm-ft may add to submitit's imports. Add only names that a project is unlikely to use."""
 

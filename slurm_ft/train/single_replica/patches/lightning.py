@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
-import inspect
 import operator
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,7 +17,7 @@ import torch
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import deepspeed, object_collectives
-from slurm_ft.train.patches.wrapping import assign, collecting_errors, mismatch, require, wrap, wrapped
+from slurm_ft.train.patches.wrapping import assign, collecting_errors, mismatch, parameters_of, require, wrap, wrapped
 from slurm_ft.util import private
 
 State = dict[str, Any]
@@ -75,7 +74,7 @@ def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[...,
     def _(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if running:  # a callback may fit another model, such as a linear probe
             return original(trainer, *args, **kwargs)
-        names = list(inspect.signature(original).parameters)[1:]
+        names = list(parameters_of(original))[1:]
         index = names.index("ckpt_path") if "ckpt_path" in names else len(args)
         is_positional = index < len(args)
 
@@ -286,7 +285,7 @@ def only_shows_progress(pl: Any, owner: Any, step: int) -> bool:
 
 
 def reads_own_batches(module: Any) -> bool:
-    return "dataloader_iter" in inspect.signature(module.training_step).parameters
+    return "dataloader_iter" in parameters_of(module.training_step)
 
 
 def fetched_batches(trainer: Any) -> int | None:

@@ -131,4 +131,9 @@ def _is_at_break(frame: FrameType | None) -> bool:
     """Takes the frame that closes a generator. An exception in the loop closes it too, but at another instruction."""
     while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # such as that of a progress bar
         frame = frame.f_back
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in DROPS_ITERATOR
+    if frame is None:
+        return False
+    code = frame.f_code.co_code
+    # Since Python 3.13, a loop that has run out drops its iterator in the same way, as when `zip` ends it.
+    has_run_out = sys.version_info >= (3, 13) and dis.opname[code[frame.f_lasti - 2]] == "END_FOR"
+    return dis.opname[code[frame.f_lasti]] in DROPS_ITERATOR and not has_run_out

@@ -6,6 +6,7 @@ venv=${SLURM_FT_VENV:-$root/.venv}
 conda=$root/.conda
 # shellcheck disable=SC2034
 kubernetes=${XDG_CACHE_HOME:-$HOME/.cache}/slurm-ft/kubernetes
+torchft_pythons=(3.11 3.12 3.13) # torchft 0.2.0 has no wheel for a newer one, and does not compile for it
 
 say() { printf '\n== %s\n' "$*" >&2; }
 
@@ -44,7 +45,7 @@ conda_install() {
   micromamba create --yes --quiet --prefix "$conda" --channel conda-forge "$1" >/dev/null
 }
 
-# conda_python: create a conda-forge Python in .conda-python, for the tests of conda environments.
+# conda_python: create a conda-forge Python in .conda-python. The tests of conda environments use it.
 conda_python() {
   [ ! -x "$root/.conda-python/bin/pip" ] || return 0
   command -v micromamba >/dev/null || return 1
@@ -52,17 +53,22 @@ conda_python() {
   micromamba create --yes --quiet --prefix "$root/.conda-python" --channel conda-forge python=3.12 pip >/dev/null
 }
 
-# find_python: print the name of a Python 3.11 or newer on PATH.
+# find_python VERSION...: print the path of the first of these Pythons that is on PATH or in pyenv.
 find_python() {
-  local name
-  for name in python3.11 python3.12 python3.13 python3; do
-    if command -v "$name" >/dev/null &&
-      "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-      echo "$name"
-      return
-    fi
-  done
+  local version
+  local program='import sys; print(sys.executable) if sys.version.startswith(sys.argv[1] + ".") else sys.exit(1)'
+  for version; do
+    "python$version" -c "$program" "$version" && return
+    python3 -c "$program" "$version" && return
+    PYENV_VERSION=$version python3 -c "$program" "$version" && return # .python-version hides pyenv's other versions
+  done 2>/dev/null
   return 1
+}
+
+# torchft_python: print a Python that torchft supports. Without one, get it from conda-forge if possible.
+torchft_python() {
+  find_python "${torchft_pythons[@]}" && return
+  conda_python >&2 && echo "$root/.conda-python/bin/python"
 }
 
 # optimized_python: print the distribution's Python 3.11, if it can create environments and compile extensions. It needs a
@@ -72,23 +78,26 @@ optimized_python() {
     echo /usr/bin/python3.11
 }
 
-# usage: print the header comment of the calling script.
+# test_workers: print the number of parallel tests. It exceeds the cores, because real processes spend much time waiting.
+test_workers() { echo "${SLURM_FT_TEST_WORKERS:-$(($(nproc) < 6 ? $(nproc) + 2 : 8))}"; }
+
 # usage [FOLDER/]: print the comment at the top of the running script, which is in that folder below scripts/.
 usage() { sed -n '2,/^[^#]/{/^#/!d;s/^# \{0,1\}//;p}' "$root/scripts/${1:-}$(basename "$0")"; }
 
-# make_venv EXTRAS: create this checkout's virtual environment, with slurm-ft and EXTRAS at the versions in
-# scripts/constraints.txt. Does nothing if its inputs are unchanged.
+# make_venv EXTRAS [PYTHON]: create this checkout's virtual environment, with slurm-ft and EXTRAS at the versions in
+# scripts/constraints.txt. The default Python is one that torchft supports. Does nothing if its inputs are unchanged.
 #
 # SLURM_FT_TORCH selects the source of torch: `installed` uses your Python's, and any other value is an extra index or a
 # directory of wheels. SLURM_FT_CONSTRAINTS overrides the constraints file; scripts/dev/check_newest sets it.
 make_venv() {
-  local python stamp want constraints=${SLURM_FT_CONSTRAINTS:-$root/scripts/constraints.txt} torch=${SLURM_FT_TORCH:-} pip found=()
+  local python=${2:-} stamp want constraints=${SLURM_FT_CONSTRAINTS:-$root/scripts/constraints.txt} torch=${SLURM_FT_TORCH:-} pip found=()
   stamp=$venv/.installed-${1//,/-}
   want=$(cat "$root/setup.cfg" "$constraints"; echo "$torch")
   [ "$(cat "$stamp" 2>/dev/null)" != "$want" ] || return 0
   # An installed torch belongs to the Python on PATH.
-  [ "$torch" != installed ] && python=$(optimized_python) ||
-    python=$(find_python) || die "there is no Python 3.11 or newer" "apt-get install python3 python3-venv"
+  [[ $python || $torch == installed ]] || python=$(optimized_python) || true
+  [ "$python" ] || python=$(torchft_python) ||
+    die "torchft needs Python 3.11, 3.12 or 3.13, and there is none" "put one on PATH, as with \`uv python install 3.13\`"
   if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
     apt_install python3-venv || die "$python cannot create virtual environments"
   fi

@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container:
-      # Debian 12, as in the README. The steps run as root, so scripts/test installs Slurm.
+      # Debian 12, as in the README, with a Python that torchft supports. The steps run as root, so scripts/test installs Slurm.
       image: python:3.11-bookworm
       # Tests kill processes whose orphans must be reaped, and Docker's /dev/shm has only 64 MB.
       options: --init --shm-size=4g

@@ -53,14 +53,16 @@ conda_python() {
   micromamba create --yes --quiet --prefix "$root/.conda-python" --channel conda-forge python=3.12 pip >/dev/null
 }
 
-# find_python VERSION...: print the path of the first of these Pythons that is on PATH or in pyenv.
+# find_python VERSION...: print the path of the first of these Pythons that is on PATH, or else in pyenv.
 find_python() {
   local version
   local program='import sys; print(sys.executable) if sys.version.startswith(sys.argv[1] + ".") else sys.exit(1)'
   for version; do
     "python$version" -c "$program" "$version" && return
     python3 -c "$program" "$version" && return
-    PYENV_VERSION=$version python3 -c "$program" "$version" && return # .python-version hides pyenv's other versions
+  done 2>/dev/null
+  for version; do # .python-version hides pyenv's other versions
+    PYENV_VERSION=$version python3 -c "$program" "$version" && return
   done 2>/dev/null
   return 1
 }
@@ -68,7 +70,7 @@ find_python() {
 # torchft_python: print a Python that torchft supports. Without one, get it from conda-forge if possible.
 torchft_python() {
   find_python "${torchft_pythons[@]}" && return
-  conda_python >&2 && echo "$root/.conda-python/bin/python"
+  [ "${SLURM_FT_TORCH:-}" != installed ] && conda_python >&2 && echo "$root/.conda-python/bin/python"
 }
 
 # optimized_python: print the distribution's Python 3.11, if it can create environments and compile extensions. It needs a

@@ -61,6 +61,12 @@ PATCHES = {
         without="a hang does not show where such workers are, a restart reads edited files in them, and a preemption "
         "kills them",
     ),
+    "worker_threads": _python(
+        target="multiprocessing's BaseProcess._bootstrap",
+        reason="Keeps SIGTERM from the threads that a spawned process starts on import. Only where a preemption sends "
+        "it to all processes.",
+        without="a preemption can kill DataLoader workers before their rank has saved",
+    ),
     "default_fork": _python(
         target="multiprocessing's default start method",
         reason="Keeps `fork` as the default in the processes of a mesh. Only since Python 3.14.",

@@ -6,6 +6,7 @@ are its children.
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Callable
 from types import ModuleType
@@ -20,15 +21,20 @@ Call = tuple[Callable[..., None], Callable[[], tuple[Any, ...]]]
 """A top-level function, and what returns its arguments when a process starts. The arguments must be literals."""
 
 CALLS_FUNCTION = """
-import runpy
+import sys
+working_directory = [sys.path.pop(0)] if sys.path[:1] == [""] else []
 try:
+    import runpy
     runpy.run_path({bootstrap!r})["find_own_package"]()
     from {module} import {name}
-except (ImportError, SyntaxError):  # the program has chosen an older Python for its children
+except Exception:  # the program has chosen an older Python for its children
     pass
 else:
     {name}(*{arguments!r})
+finally:
+    sys.path[:0] = working_directory
 """
+"""Runs under `python -c`, where a file in the working directory would replace a standard module."""
 SERVER_IMPORT = "from multiprocessing.forkserver import main; "
 """Precedes the call of `main` in the command line of a fork server."""
 
@@ -49,6 +55,21 @@ def call_in_fork_server(function: Callable[..., None], arguments: Callable[[], t
     """Makes a fork server call `function(*arguments())`, before it imports the program."""
     _in_server.append((function, arguments))
     after_import("multiprocessing.util", _patch_server_start)
+
+
+def block_sigterm_until_run() -> None:
+    """In a new child, lets only the threads that start after its imports, and the main thread, receive SIGTERM."""
+
+    @applying("worker_threads")
+    def patch(module: ModuleType) -> None:
+        @wrap("worker_threads", module.BaseProcess, "_bootstrap")
+        def bootstrap(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+            return original(*args, **kwargs)
+
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    after_import("multiprocessing.process", patch)
 
 
 def keep_fork_as_default() -> None:

@@ -48,7 +48,8 @@ def on_ddp_created(module: Any, callback: Callable[[Any], None]) -> None:
 def shield_workers(module: Any) -> None:
     """Makes a data loader's workers accept SIGTERM only from their rank.
 
-    `module` is torch.utils.data._utils.signal_handling. A worker calls the patched function first, in its only thread.
+    `module` is torch.utils.data._utils.signal_handling. A worker calls the patched function first. Any other
+    thread that it has by then must block SIGTERM.
     """
 
     def exit_when_told() -> None:

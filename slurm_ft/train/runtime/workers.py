@@ -24,6 +24,8 @@ def watch() -> None:
 def prepare_child() -> None:
     faulthandler.register(STACKS_SIGNAL, 2)
     _shield_from_preemption()
+    if os.environ.get(env.SIGNALS_ALL):  # a forked worker has no thread but its own when it takes over the signal
+        spawning.block_sigterm_until_run()
 
 
 def prepare_fork_server() -> None:

@@ -155,6 +155,7 @@ def test_code_in_the_command_line(folder: Path) -> None:
     assert same("-c", PRINT_PATHS, "-m", "a b").stdout.startswith("['-c', '-m', 'a b']")
     same("-c", "def f():\n    1 / 0\nf()")
     same("-c", "import nothing_like_this")
+    assert same("-c", "print(len('''a\n  \nb'''))").stdout == "6\n"
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")

@@ -5,15 +5,16 @@ import pytest
 import slurm_ft
 from slurm_ft import env
 from slurm_ft.node.rank_command import attached_argv
-from tests.unit.train.bootstrapped import observed
+from tests.unit.train.bootstrapped import observed, write
 
 METHODS = ("fork", "spawn", "forkserver")
 
 PREEMPTED = """
-import os, subprocess, sys
+import os, subprocess, sys, threading
 from torch.utils.data import DataLoader
 from slurm_ft.util import procfs
 
+threading.Thread(target=threading.Event().wait, daemon=True).start()  # as many libraries do on import
 if __name__ == "__main__":
     batches = iter(DataLoader(range(100), num_workers=1, multiprocessing_context=sys.argv[1]))
     next(batches)
@@ -33,6 +34,24 @@ if __name__ == "__main__":
     worker = multiprocessing.get_context(sys.argv[1]).Process(target=work)
     worker.start()
     worker.join()
+"""
+
+TERMINATES = """
+import multiprocessing, sys, time
+
+def work(has_started):
+    has_started.set()
+    time.sleep(15)
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context(sys.argv[1])
+    has_started = context.Event()
+    worker = context.Process(target=work, args=(has_started,))
+    worker.start()
+    has_started.wait()
+    worker.terminate()
+    worker.join()
+    print(worker.exitcode)
 """
 
 ASKS_FOR_CHANNEL = """
@@ -62,6 +81,20 @@ def test_workers_outlive_the_signal_of_a_preemption(tmp_path, method):
 def test_workers_get_the_agents_slurm_ft(tmp_path, method):
     _, out = observed(tmp_path, IMPORTS_PACKAGE, "-S", "x.py", method)
     assert out == f"{slurm_ft.__file__}\n"
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_workers_run_no_file_of_the_working_directory(tmp_path, method):
+    write(tmp_path / "inspect.py", "raise SystemExit('inspect.py has run')")
+    write(tmp_path / "src/train.py", IMPORTS_PACKAGE.replace("import slurm_ft", "").replace("slurm_ft.__file__", "1"))
+    _, out = observed(tmp_path, "", "src/train.py", method)
+    assert out == "1\n"
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_rank_can_terminate_its_children(tmp_path, method):
+    _, out = observed(tmp_path, TERMINATES, "x.py", method, **{env.SIGNALS_ALL: "1"})
+    assert out == "-15\n"
 
 
 def test_fork_server_does_not_report_as_the_rank(tmp_path):

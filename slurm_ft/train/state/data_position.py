@@ -216,6 +216,8 @@ def skip(
             return iterator
         next(iterator, None)
         received += 1
+        if sampler is not None and received == 1:
+            sampler.start_clock()
 
 
 class _SkippingSampler:
@@ -224,6 +226,7 @@ class _SkippingSampler:
     def __init__(self, inner: Any, seconds: float) -> None:
         self._inner = inner
         self._seconds = seconds
+        self._started: float | None = None
         self.skip = 0
         self.dropped = 0
 
@@ -238,18 +241,22 @@ class _SkippingSampler:
     def __iter__(self) -> Iterator[Any]:
         return self._batches(iter(self._inner))
 
+    def start_clock(self) -> None:
+        """Call it after the first batch. Workers that are not forked import the program first, in any epoch."""
+        self._started = time.monotonic()
+
     def _batches(self, inner: Iterator[Any]) -> Iterator[Any]:
         skip = self.skip
         self.skip = 0
-        started = time.monotonic()
         for index, batch in enumerate(inner):
-            if index < skip and (self.dropped or self._too_slow(time.monotonic() - started, index / skip)):
+            if index < skip and (self.dropped or self._too_slow(index / skip)):
                 self.dropped += 1
             else:
                 yield batch
 
-    def _too_slow(self, elapsed: float, done: float) -> bool:
-        return elapsed >= self._seconds * max(done, 0.3)  # starting the workers takes part of the time
+    def _too_slow(self, done: float) -> bool:
+        elapsed = 0.0 if self._started is None else time.monotonic() - self._started
+        return elapsed >= self._seconds * max(done, 0.3)  # the first batches say little about the pace
 
 
 def _digest(batch: Any) -> Readback[int]:

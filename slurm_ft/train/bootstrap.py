@@ -121,7 +121,8 @@ def _compile(source: bytes, file: str) -> CodeType:
 
 def _compile_command(source: str) -> CodeType:
     """Compiles the argument of `python -c`."""
-    is_indented = source.lstrip("\n").startswith((" ", "\t"))
+    first_statement = next((line for line in source.split("\n") if line.strip()), "")
+    is_indented = first_statement.startswith((" ", "\t"))
     if is_indented and sys.version_info >= (3, 14):
         source = textwrap.dedent(source)
     code = _compile(source.encode(), "<string>")

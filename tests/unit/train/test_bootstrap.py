@@ -161,6 +161,7 @@ def test_code_in_the_command_line(folder: Path) -> None:
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 def test_indented_code_in_the_command_line(folder: Path) -> None:
     assert same("-c", "\n  print(1)\n  print(2)\n").stdout == "1\n2\n"
+    assert same("-c", " \nprint('''\n  \n''')").stdout == "\n  \n\n"
 
 
 def test_a_module(folder: Path) -> None:

@@ -67,6 +67,12 @@ PATCHES = {
         "it to all processes.",
         without="a preemption can kill DataLoader workers before their rank has saved",
     ),
+    "worker_children": _python(
+        target="subprocess.Popen.__init__, os.system, os.posix_spawn, os.posix_spawnp",
+        reason="Lets SIGTERM reach the programs that a DataLoader worker starts. Only where a preemption sends it to "
+        "all processes.",
+        without="a dataset that terminates such a program and waits for it hangs",
+    ),
     "default_fork": _python(
         target="multiprocessing's default start method",
         reason="Keeps `fork` as the default in the processes of a mesh. Only since Python 3.14.",

@@ -6,7 +6,6 @@ are its children.
 
 from __future__ import annotations
 
-import signal
 import sys
 from collections.abc import Callable
 from types import ModuleType
@@ -15,6 +14,7 @@ from typing import Any
 from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.signal_mask import block_sigterm, unblock_sigterm
 from slurm_ft.train.patches.wrapping import assign, wrap
 
 Call = tuple[Callable[..., None], Callable[[], tuple[Any, ...]]]
@@ -64,10 +64,10 @@ def block_sigterm_until_run() -> None:
     def patch(module: ModuleType) -> None:
         @wrap("worker_threads", module.BaseProcess, "_bootstrap")
         def bootstrap(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+            unblock_sigterm()
             return original(*args, **kwargs)
 
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        block_sigterm()
 
     after_import("multiprocessing.process", patch)
 

@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Any
 
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.signal_mask import block_sigterm
 from slurm_ft.train.patches.wrapping import wrap
 
 
@@ -61,7 +62,7 @@ def shield_workers(module: Any) -> None:
     @wrap("worker_sigterm", module, "_set_worker_signal_handlers")
     def set_handlers(original: Any) -> None:
         original()
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        block_sigterm()
         threading.Thread(target=exit_when_told, name="slurm-ft signals", daemon=True).start()
 
 

@@ -54,6 +54,27 @@ if __name__ == "__main__":
     print(worker.exitcode)
 """
 
+STARTS_PROGRAMS = """
+import os, signal, subprocess, sys
+from torch.utils.data import DataLoader
+
+def exit_codes(_=None):
+    command = "kill -TERM $$"
+    argv = ["bash", "-c", command]
+    if not (forked := os.fork()):
+        os.execvp("bash", argv)
+    children = forked, os.posix_spawnp("bash", argv, os.environ), os.posix_spawn("/bin/bash", argv, os.environ)
+    statuses = [os.waitpid(pid, 0)[1] for pid in children] + [os.system(f"exec bash -c '{command}'")]
+    return {*map(os.waitstatus_to_exitcode, statuses), subprocess.run(argv).returncode}
+
+def in_worker(_):
+    return ON_IMPORT, exit_codes(), signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+ON_IMPORT = exit_codes()
+if __name__ == "__main__":
+    print(*next(iter(DataLoader([0], num_workers=1, collate_fn=in_worker, multiprocessing_context=sys.argv[1]))))
+"""
+
 ASKS_FOR_CHANNEL = """
 import multiprocessing
 from slurm_ft.train.runtime import progress
@@ -95,6 +116,12 @@ def test_workers_run_no_file_of_the_working_directory(tmp_path, method):
 def test_rank_can_terminate_its_children(tmp_path, method):
     _, out = observed(tmp_path, TERMINATES, "x.py", method, **{env.SIGNALS_ALL: "1"})
     assert out == "-15\n"
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_sigterm_ends_the_programs_that_a_worker_starts(tmp_path, method):
+    _, out = observed(tmp_path, STARTS_PROGRAMS, "x.py", method, **{env.SIGNALS_ALL: "1"})
+    assert out.splitlines()[-1] == "{-15} {-15} True"
 
 
 def test_fork_server_does_not_report_as_the_rank(tmp_path):

@@ -220,12 +220,19 @@ class UnreducedFsdpGradients:
             group.reduce_grads = group.all_reduce_grads = True
         for state in dict.fromkeys(module._get_fsdp_state() for module in self._modules):
             if state._is_root:
-                was_last = state._state_ctx.is_last_backward
-                state._state_ctx.is_last_backward = True  # or the training's stream would not wait for the reduction
-                state._root_post_backward_final_callback()
-                state._state_ctx.is_last_backward = was_last
+                self._end_backward(state)
         for group, setting in zip(self._groups, settings, strict=True):
             group.reduce_grads, group.all_reduce_grads = setting
+
+    @staticmethod
+    def _end_backward(root: Any) -> None:
+        context = root._state_ctx
+        was_last = context.is_last_backward
+        context.is_last_backward = True  # or the training's stream would not wait for the reduction
+        if hasattr(context, "manual_backward_finalization_active"):  # None between iterations. torch 2.13 lacks it
+            context.manual_backward_finalization_active = False  # the callback then reduces at once, and resets this
+        root._root_post_backward_final_callback()
+        context.is_last_backward = was_last
 
 
 def fsdp_devices(model: Any) -> list[Any]:

@@ -21,6 +21,7 @@ PARTS = {
     "titan": "tests/gpus/cuda/test_titan.py",
     "programs": "tests/gpus/cuda/test_programs.py",
     "check": "tests/gpus/cuda/test_training_check.py",
+    "gpu_check": "tests/gpus/cuda/test_gpu_check.py",
 }
 WORKERS = 2
 PYTEST = (sys.executable, "-m", "pytest", "--strict-skips", f"--jobs={WORKERS}", "-v")

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import atexit
-import importlib.util
 import os
 import shutil
 import sys
 import tempfile
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gpu_parts.common import PARTS, Needs, ensure
-from gpu_parts.training import environment
+from gpu_parts.common import PARTS, Needs, ensure, environment, require, single_row
 
 from slurm_ft.training_check import PART_NAMES
 
@@ -21,11 +19,9 @@ NO_TIMEOUT = 1e6
 """scripts/dev/gpu_check limits the time of each part."""
 
 
-@cache
 def surveyed() -> tuple[Any, Any]:
     """Returns the check, and what it has found on this machine."""
-    if importlib.util.find_spec("torch") is None:
-        raise Needs("torch is not installed", "torch")
+    require("torch")
     from slurm_ft.training_check.check import CheckRequest, TrainingCheck
     from slurm_ft.training_check.launch import ScriptRunner
 
@@ -50,4 +46,4 @@ def train(name: str, platform: str, size: int) -> str:
     return details
 
 
-PARTS.update({f"{name} with kills": partial(train, name) for name in PART_NAMES})
+PARTS.update({f"{name} with kills": single_row(partial(train, name)) for name in PART_NAMES})

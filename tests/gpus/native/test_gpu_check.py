@@ -19,9 +19,9 @@ NEEDS_MORE = {
     ("platform", "only", "count"),
     [
         ("rocm", "^(memory|all reduce|abort|a peer|split)", 8),
-        pytest.param("rocm", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.long),
+        pytest.param("rocm", "^(memory|all reduce|abort|a peer|split|state|health)", 10, marks=pytest.mark.long),
         # The part "ddp" compares step times, which load from other tests would distort.
-        pytest.param("cuda", "memory|titan|ddp", 6, marks=[pytest.mark.long, pytest.mark.serial]),
+        pytest.param("cuda", "^memory|^ddp", 5, marks=[pytest.mark.long, pytest.mark.serial]),
     ],
 )
 def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_memory_that_the_runtime_takes_is_no_leak(tmp_path: Path) -> None:
 
 def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
     environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
-    completed = gpu_check(tmp_path, environ, "--only", "memory")
+    completed = gpu_check(tmp_path, environ, "--only", "^memory")
     assert completed.returncode == 1
     table = rows(completed.stdout)
     result, message = table["memory outlives kill 9"]
@@ -65,7 +65,7 @@ def test_nccl_init_failure_is_reported(tmp_path: Path) -> None:
 
 def test_checks_need_hardware_without_a_gpu(tmp_path: Path) -> None:
     environ = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
-    completed = gpu_check(tmp_path, environ, "--only", "memory")
+    completed = gpu_check(tmp_path, environ, "--only", "^memory")
     assert completed.returncode == 2, completed.stdout
     assert {result for result, _ in rows(completed.stdout).values()} == {"needs hardware"}
     assert "native platform: host" in completed.stdout and "error: no GPU" in completed.stderr

@@ -1,0 +1,56 @@
+"""Runs the README's sbatch script in small on a devcluster, whose nodes share the GPU.
+
+The faults and the comparison with plain PyTorch are those of the test on the CUDA rig.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from gpu_parts.common import PARTS, Needs, Part, Row, Setup, passed, require
+from gpu_parts.runs import Run
+
+CONFIG = "gpu_parts.programs.titan_configs:judged"
+TASK_PROLOG = '#!/bin/sh\necho "export NCCL_HOSTID=$SLURMD_NODENAME"\n'
+"""NCCL refuses two ranks on one GPU, unless it takes them for different nodes."""
+
+
+def slurm_root() -> Path:
+    """Returns the prefix of the Slurm on PATH."""
+    daemon = shutil.which("slurmctld") or shutil.which("/usr/sbin/slurmctld")
+    if daemon is None:
+        raise Needs("slurmctld is not installed", "Slurm")
+    return Path(daemon).resolve().parents[1]
+
+
+def train(mode: str, setup: Setup) -> Iterator[Row]:
+    require("torch", "torchft", "torchtitan", "pytest")
+    import pytest
+
+    from slurm_ft.testing.devcluster import DevCluster
+    from tests.gpus.cuda import readme_job
+    from tests.gpus.cuda.batch_job import BatchJob
+    from tests.processes.train import narrow_llama
+
+    sys.path.append(narrow_llama.FOLDER)
+    prolog = setup.scratch / "prolog"
+    prolog.write_text(TASK_PROLOG)
+    prolog.chmod(0o755)
+    # The requeued job needs a node in place of the lost one.
+    cluster = DevCluster(hosts=6, gpus=1, folder=setup.scratch / "cluster", slurm_root=slurm_root())
+    with Run(setup.folder, SLURM_TASK_PROLOG=str(prolog)) as run, cluster:
+        job = BatchJob(run, cluster, readme_job.script(mode, CONFIG, gpus_per_node=1))
+        try:
+            readme_job.train_through_faults(job)
+        except pytest.fail.Exception as error:
+            raise AssertionError(str(error)) from error
+        judge = readme_job.judge_per_step(job) if mode == "per-step" else readme_job.judge_diloco(job)
+    faults = "a kill, an abort, a lost node, a requeue and a stop"
+    yield passed(f"through {faults}, and exported: within {judge.largest_difference:.0e} of plain PyTorch")
+
+
+PARTS.update({f"job: {mode}": Part(partial(train, mode), shares_gpu=True) for mode in ("per-step", "diloco")})

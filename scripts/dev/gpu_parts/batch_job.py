@@ -41,8 +41,8 @@ def train(mode: str, setup: Setup) -> Iterator[Row]:
     prolog.write_text(TASK_PROLOG)
     prolog.chmod(0o755)
     # The requeued job needs a node in place of the lost one.
-    cluster = DevCluster(hosts=6, gpus=1, folder=setup.scratch / "cluster", slurm_root=slurm_root())
-    with Run(setup.folder, SLURM_TASK_PROLOG=str(prolog)) as run, cluster:
+    cluster = DevCluster(hosts=6, gpus=1, folder=setup.scratch / "cluster", slurm_root=slurm_root(), extra_conf=f"TaskProlog={prolog}")
+    with Run(setup.folder) as run, cluster:
         job = BatchJob(run, cluster, readme_job.script(mode, CONFIG, gpus_per_node=1))
         try:
             readme_job.train_through_faults(job)

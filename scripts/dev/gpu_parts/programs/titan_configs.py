@@ -56,9 +56,10 @@ def timed() -> Any:
 
 
 def _fit_torch(config: Any) -> Any:
-    """torchtitan's chunked loss crashes on the older torch that scripts/dev/gpu_pack supports."""
+    """torchtitan's chunked loss and flex attention fail on the older torch that scripts/dev/gpu_pack supports."""
     if torch.__version__ < "2.13":
         config.loss = config.loss.loss_fn
+        upstream.use_sdpa(upstream.model_config(config))
     return config
 
 

@@ -35,7 +35,6 @@ GROUP_ENVIRONMENT = {
     # After an error, the watchdog and its monitor sleep for minutes to allow a dump. Freeing the group joins them.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
-    "TORCH_NCCL_HIGH_PRIORITY": "1",  # see streams.py
 }
 """torch reads these when it creates a group. For the groups within a replica, see runtime/stopping/nccl_errors.py."""
 
@@ -98,13 +97,16 @@ def _set_up(create: Callable[[], Any], aborted: Callable[[], bool], limit: Setup
     """Returns the group from `create()` once it is connected."""
     import torch
 
+    from slurm_ft.train.replicas import streams
+
     seconds = float(os.environ[SETUP_TIMEOUT])
     if seconds == DEFAULT_SETUP_SECONDS:  # the user's value holds
         seconds = min(seconds, limit.seconds)
     began = time.monotonic()
     result: futures.Future[Any] = futures.Future()
     arguments = create, torch.cuda.current_device(), result
-    with nccl_errors.environment(GROUP_ENVIRONMENT):
+    priority = {streams.PRIORITY_VARIABLE: "1" if streams.has_high_priority() else "0"}
+    with nccl_errors.environment(GROUP_ENVIRONMENT | priority):
         threading.Thread(target=_connect, args=arguments, name="slurm-ft nccl setup", daemon=True).start()
         while not futures.wait([result], POLL_INTERVAL).done:
             # cancel() fails if the thread has just delivered its result, which is then used.
@@ -122,13 +124,13 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     """Creates a group and completes one collective in it. Aborts the group if that fails or `result` is canceled."""
     import torch
 
-    from slurm_ft.train.replicas.streams import HIGH_PRIORITY
+    from slurm_ft.train.replicas import streams
 
     group = None
     try:
         torch.cuda.set_device(device)
         group = nccl2.adapted(create) if nccl2.is_in_use() else GuardedGroup(create())
-        stream = torch.cuda.Stream(priority=HIGH_PRIORITY)  # does not wait for the kernels of the training step
+        stream = torch.cuda.Stream(priority=streams.priority())  # does not wait for the kernels of the training step
         with torch.cuda.stream(stream):
             group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()
         deadline = time.monotonic() + FIRST_COLLECTIVE_SECONDS

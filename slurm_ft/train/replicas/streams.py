@@ -1,27 +1,47 @@
 """Keeps the waits for an all-reduce between replicas out of the way of a GPU's compute stream.
 
-ROCm maps all streams of one priority onto a few in-order hardware queues. So a stream of normal priority that merely
-waits for an all-reduce can hold up the backward pass. Each stream that waits for one must therefore have high priority.
+ROCm maps streams onto a few in-order hardware queues, so a stream that merely waits for an all-reduce can hold up the
+backward pass. Up to ROCm 10.0, each priority has its own queues. So by default, the all-reduce and every stream that
+waits for it have high priority.
+
+Later releases have one pool of queues, and reserve none for the compute stream. There a stream of high priority keeps
+its first queue, while an idle stream of normal priority moves to the least busy one. That can be the better choice, so
+TORCH_NCCL_HIGH_PRIORITY=0 gives all these streams normal priority. Results never depend on the priority.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 
+PRIORITY_VARIABLE = "TORCH_NCCL_HIGH_PRIORITY"
+FALSE_VALUES = ("0", "n", "no", "f", "false")
+"""What torch reads as false, in either case."""
 HIGH_PRIORITY = -1
+NORMAL_PRIORITY = 0
+
+
+def has_high_priority() -> bool:
+    """Returns whether the collectives between replicas have high priority. Unlike in torch, that is the default."""
+    return os.environ.get(PRIORITY_VARIABLE, "1").lower() not in FALSE_VALUES
+
+
+def priority() -> int:
+    """Returns the priority for a stream that waits for a collective between replicas."""
+    return HIGH_PRIORITY if has_high_priority() else NORMAL_PRIORITY
 
 
 class SideStream:
-    """A stream of high priority. On a CPU, its work runs at once."""
+    """A stream with the priority of the collectives between replicas. On a CPU, its work runs at once."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._runtime = torch.get_device_module(device)
-        self._stream = None if device.type == "cpu" else self._runtime.Stream(device, priority=HIGH_PRIORITY)
+        self._stream = None if device.type == "cpu" else self._runtime.Stream(device, priority=priority())
 
     def follow(self) -> None:
         """Makes this stream wait for the work that is queued in the current stream."""

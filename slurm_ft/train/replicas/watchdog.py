@@ -23,9 +23,8 @@ import torch
 from slurm_ft.core import vote_errors
 from slurm_ft.train.patches.torchft import replace_timeouts
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas import streams, survivors
 from slurm_ft.train.replicas.reductions import has_future
-from slurm_ft.train.replicas.streams import HIGH_PRIORITY
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
@@ -159,7 +158,7 @@ class Watchdog:
             return
         # After a network error, NCCL's Work counts as completed although its kernel still blocks the stream.
         if self._side_stream is None:
-            self._side_stream = torch.cuda.Stream(priority=HIGH_PRIORITY)
+            self._side_stream = torch.cuda.Stream(priority=streams.priority())
         with torch.cuda.stream(self._side_stream):
             work.wait()
         self._pending.append(functools.partial(_has_run, self._side_stream.record_event(), work))

@@ -1,0 +1,64 @@
+"""TORCH_NCCL_HIGH_PRIORITY decides for the group between replicas, and for every stream that waits for that group."""
+
+import contextlib
+import os
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from slurm_ft.train.replicas import nccl, streams, watchdog
+from slurm_ft.train.replicas.setup_limit import SetupLimit
+
+VARIABLE = "TORCH_NCCL_HIGH_PRIORITY"
+
+pytestmark = pytest.mark.parametrize(
+    ("value", "expected"), [(None, -1), ("1", -1), ("True", -1), ("0", 0), ("False", 0), ("n", 0)]
+)
+
+
+@pytest.fixture
+def priorities(monkeypatch, value):
+    """Sets the variable, and returns the priorities of the streams that are created from then on."""
+    created = []
+
+    def create_stream(device=None, priority=0):
+        created.append(priority)
+        return Mock()
+
+    monkeypatch.delenv(VARIABLE, raising=False)
+    if value is not None:
+        monkeypatch.setenv(VARIABLE, value)
+    monkeypatch.setattr(torch.cuda, "Stream", create_stream)
+    monkeypatch.setattr(torch.cuda, "stream", contextlib.nullcontext)
+    return created
+
+
+def test_group_between_replicas(monkeypatch, priorities, value, expected):
+    seen_by_torch = []
+
+    def create_group():
+        seen_by_torch.append(os.environ[VARIABLE])
+        return Mock()
+
+    monkeypatch.setenv(nccl.SETUP_TIMEOUT, "60")
+    monkeypatch.setattr(nccl.nccl2, "is_in_use", lambda: False)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
+    monkeypatch.setattr(torch.cuda, "set_device", Mock())
+    monkeypatch.setattr(torch, "zeros", Mock())
+
+    nccl._set_up(create_group, lambda: False, SetupLimit())
+
+    assert seen_by_torch == ["1" if expected else "0"]
+    assert priorities == [expected]
+    assert os.environ.get(VARIABLE) == value
+
+
+def test_stream_of_the_gradients(priorities, expected):
+    streams.SideStream(torch.device("cuda", 0))
+    assert priorities == [expected]
+
+
+def test_stream_of_the_watchdog(priorities, expected):
+    watchdog.Watchdog._track(Mock(_gloo=False, _side_stream=None), work=Mock())
+    assert priorities == [expected]

@@ -3,7 +3,7 @@
 The order of the calls and the host's CPU times are recorded. The rest is assumed:
 
 - A stream runs its work in order, and so does a hardware queue with the work of all its streams.
-- As in HIP, normal and high priority each have their own queues, which the streams get in turn as they are created.
+- The streams get their queues as in HIP: see queues.py.
 - A layer takes 1/32 of a pass. Any other kernel takes as long as its memory traffic.
 - Kernels in different queues do not slow each other, and all ranks are equally fast.
 """
@@ -15,6 +15,7 @@ import statistics  # noqa: TID251
 from collections import defaultdict, deque
 from dataclasses import dataclass
 
+from steps.queues import Assignment
 from steps.timeline import LAYERS, RANKS, Call, Timeline
 
 GPUS = 8
@@ -44,49 +45,18 @@ class Machine:
     """The launches by which the host can be ahead of the GPU."""
 
 
-@dataclass(frozen=True)
-class Queues:
-    """An assignment of streams to hardware queues.
-
-    Attributes:
-        count: GPU_MAX_HW_QUEUES, or 0 for a queue per stream.
-        first: The queue of the first stream of normal priority.
-        first_of_nccl: That of NCCL's first stream. CUDA gives those a third priority, which ROCm's torch lacks.
-    """
-
-    count: int = 0
-    first: int = 0
-    first_of_nccl: int = 0
-
-    @staticmethod
-    def assignments(count: int) -> list[Queues]:
-        firsts = range(count or 1)
-        return [Queues(count, first, first_of_nccl) for first in firsts for first_of_nccl in firsts]
-
-    def of(self, stream: str) -> str:
-        if not self.count:
-            return stream
-        if stream == "default":
-            return "normal 0"
-        priority, number = map(int, stream.split(":"))
-        first = {0: self.first, -1: 0}.get(priority, self.first_of_nccl)
-        return f"{'high' if priority else 'normal'} {(number + first) % self.count}"
-
-
 class Replay:
     """Attributes:
     starts: When the GPU begins the first layer of each step.
     """
 
-    def __init__(self, timeline: Timeline, machine: Machine, queues: Queues, is_sharded: bool) -> None:
+    def __init__(self, timeline: Timeline, machine: Machine, assignment: Assignment, is_sharded: bool) -> None:
         self._machine = machine
-        self._queues = queues
+        self._queues = assignment.queues(timeline.streams)
         held_bytes = timeline.part_bytes * (1 if is_sharded else RANKS)
         self._memory_scale = machine.gradient_bytes / held_bytes
         self._wire_scale = machine.gradient_bytes / (1 if is_sharded else GPUS) / timeline.part_bytes
         self._now = 0.0  # the host's clock
-        self._queue_ends: dict[str, float] = defaultdict(float)
-        self._stream_ends: dict[str, float] = defaultdict(float)
         self._events: dict[int, float] = defaultdict(float)
         self._pending: deque[float] = deque(maxlen=int(machine.depth))
         self._quorum_at = 0.0
@@ -122,11 +92,13 @@ class Replay:
             case "wait":
                 self._launch(call, 0.0, after=self._events[call.value])
             case "sync stream":
-                self._wait_until(self._stream_ends[call.stream])
+                self._wait_until(self._queues.stream_ends[call.stream])
+                self._queues.on_synchronize(self._now)
             case "sync event":
                 self._wait_until(self._events[call.value])
             case "sync device":
-                self._wait_until(max(self._queue_ends.values(), default=0.0))
+                self._wait_until(max(self._queues.stream_ends.values(), default=0.0))
+                self._queues.on_synchronize(self._now)
             case "store" | "vote" | "load":
                 self._now += getattr(machine, call.kind)
             case "quorum request":
@@ -157,10 +129,7 @@ class Replay:
         self._now += self._machine.launch
         if len(self._pending) == self._pending.maxlen:
             self._now = max(self._now, self._pending[0])
-        queue = self._queues.of(call.stream)
-        end = max(self._now, after, self._queue_ends[queue]) + seconds
-        self._queue_ends[queue] = end
-        self._stream_ends[call.stream] = end
+        end = self._queues.add(call.stream, self._now, after, seconds)
         self._pending.append(end)
         return end
 

@@ -58,6 +58,7 @@ class Timeline:
         header, *lines = file.read_text().splitlines()
         self.part_bytes: int = json.loads(header)["model_bytes"] // RANKS
         self.calls = [_parse(line) for line in lines]
+        self.streams = sorted({call.stream for call in self.calls})
 
     def steps(self) -> list[list[Call]]:
         starts = [index for index, call in enumerate(self.calls) if call.kind == "step"]

@@ -3,7 +3,8 @@
 import json
 
 import pytest
-from steps.replay import Machine, Queues, Replay
+from steps.queues import OnePool, PoolPerPriority
+from steps.replay import Machine, Replay
 from steps.timeline import LAYERS, RANKS, Timeline
 
 PART_BYTES = 1000
@@ -27,8 +28,21 @@ def timeline(tmp_path):
     return timeline
 
 
-def seconds(timeline, queues=0, first=0):
-    return Replay(timeline, MACHINE, Queues(queues, first), is_sharded=True).step_seconds
+def seconds(timeline, assignment=None):
+    return Replay(timeline, MACHINE, assignment or PoolPerPriority(), is_sharded=True).step_seconds
+
+
+def all_reduce_beside_a_layer(sender, waiter):
+    """With the forward layer, these calls take 4 s if the all-reduce overlaps the backward layer, and otherwise 6 s."""
+    return (
+        call("record", value=1),
+        call("wait", sender, value=1),
+        call("across", sender, PART_BYTES, text=FLOATS),
+        call("record", sender, value=2),
+        call("wait", waiter, value=2),
+        call("backward"),
+        call("sync device"),
+    )
 
 
 def test_counts(timeline):
@@ -59,13 +73,39 @@ def test_host_costs_time_only_after_its_wait(timeline):
     ids=["own queue", "other queue", "shared queue", "high priority"],
 )
 def test_waiting_stream_holds_up_its_hardware_queue(timeline, waiter, queues, first, expected):
-    recorded = timeline(
-        call("record", value=1),
-        call("wait", "-1:0", value=1),
-        call("across", "-1:0", PART_BYTES, text=FLOATS),
-        call("record", "-1:0", value=2),
-        call("wait", waiter, value=2),
-        call("backward"),
-        call("sync device"),
-    )
-    assert seconds(recorded, queues, first) == pytest.approx(expected)
+    recorded = timeline(*all_reduce_beside_a_layer("-1:0", waiter))
+    assert seconds(recorded, PoolPerPriority(queues, first)) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("sender", "waiter", "queues", "expected"),
+    [("-1:0", "-1:1", 2, 6), ("-1:0", "-1:1", 3, 4), ("0:0", "0:1", 3, 4), ("0:0", "0:0", 2, 4), ("0:0", "0:0", 1, 6)],
+    ids=["high priority fills the pool", "a queue remains", "normal priority", "one other stream", "one queue"],
+)
+def test_one_pool_reserves_no_queue_for_the_default_stream(timeline, sender, waiter, queues, expected):
+    recorded = timeline(*all_reduce_beside_a_layer(sender, waiter))
+    for assignment in OnePool.assignments(queues):
+        assert seconds(recorded, assignment) == pytest.approx(expected)
+
+
+def test_stream_of_normal_priority_takes_the_queue_with_the_fewest_packets(timeline):
+    backlog = [call("transfer")] * 10
+    recorded = timeline(*backlog, *all_reduce_beside_a_layer("0:0", "0:1"))
+    assert seconds(recorded, OnePool(2)) == pytest.approx(4)
+
+
+@pytest.mark.parametrize(
+    ("stream", "releases_at_once", "synchronizes", "moves"),
+    [("0:0", False, False, False), ("0:0", False, True, True), ("0:0", True, False, True), ("-1:0", True, True, False)],
+    ids=["not released", "released after a wait", "released at once", "high priority"],
+)
+def test_idle_stream_leaves_a_queue_that_has_become_busy(stream, releases_at_once, synchronizes, moves):
+    queues = OnePool(2, releases_at_once=releases_at_once).queues([stream])
+    queues.add(stream, now=0, after=0, seconds=1)
+    for _ in range(2):
+        queues.add("default", now=0, after=0, seconds=1)
+    blocked_until = queues.add("0:1", now=0, after=100, seconds=0)  # in the first stream's queue, which is shorter
+    if synchronizes:
+        queues.on_synchronize(now=10)
+
+    assert queues.add(stream, now=10, after=0, seconds=0) == (10 if moves else blocked_until)

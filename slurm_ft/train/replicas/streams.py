@@ -1,12 +1,14 @@
 """Keeps the waits for an all-reduce between replicas out of the way of a GPU's compute stream.
 
 ROCm maps streams onto a few in-order hardware queues, so a stream that merely waits for an all-reduce can hold up the
-backward pass. Up to ROCm 10.0, each priority has its own queues. So by default, the all-reduce and every stream that
-waits for it have high priority.
+backward pass. The all-reduce and every stream that waits for it have the same priority, which decides on their queues:
 
-Later releases have one pool of queues, and reserve none for the compute stream. There a stream of high priority keeps
-its first queue, while an idle stream of normal priority moves to the least busy one. That can be the better choice, so
-TORCH_NCCL_HIGH_PRIORITY=0 gives all these streams normal priority. Results never depend on the priority.
+- Before ROCm 10.2, each priority has its own queues. High priority keeps these streams apart from the compute stream.
+- From 10.2 on, all streams share one pool, with no queue reserved for the compute stream. A stream of high priority
+  keeps its first queue, so together with FSDP's they would occupy every queue. With normal priority, a stream that
+  was idle takes the queue with the least waiting work, and so avoids that of the compute stream.
+
+The user's TORCH_NCCL_HIGH_PRIORITY overrides this choice. Results never depend on it.
 """
 
 from __future__ import annotations
@@ -23,11 +25,22 @@ FALSE_VALUES = ("0", "n", "no", "f", "false")
 """What torch reads as false, in either case."""
 HIGH_PRIORITY = -1
 NORMAL_PRIORITY = 0
+FIRST_HIP_WITH_ONE_POOL = (7, 17)
+"""That of ROCm 10.2. HIP still reports support for priorities, so only its version tells."""
 
 
 def has_high_priority() -> bool:
-    """Returns whether the collectives between replicas have high priority. Unlike in torch, that is the default."""
-    return os.environ.get(PRIORITY_VARIABLE, "1").lower() not in FALSE_VALUES
+    """Returns whether the collectives between replicas have high priority."""
+    if value := os.environ.get(PRIORITY_VARIABLE):
+        return value.lower() not in FALSE_VALUES
+    return not _has_one_pool()
+
+
+def _has_one_pool() -> bool:
+    if not torch.version.hip:
+        return False
+    major, minor, *_ = torch.version.hip.split(".")
+    return (int(major), int(minor)) >= FIRST_HIP_WITH_ONE_POOL
 
 
 def priority() -> int:

@@ -1,4 +1,4 @@
-"""TORCH_NCCL_HIGH_PRIORITY decides for the group between replicas, and for every stream that waits for that group."""
+"""The group between replicas and every stream that waits for it have one priority: the user's, or the best for HIP."""
 
 import contextlib
 import os
@@ -12,13 +12,26 @@ from slurm_ft.train.replicas.setup_limit import SetupLimit
 
 VARIABLE = "TORCH_NCCL_HIGH_PRIORITY"
 
+ROCM_7_2 = "7.2.26015"
+ROCM_10_2 = "7.17.26434"
+
 pytestmark = pytest.mark.parametrize(
-    ("value", "expected"), [(None, -1), ("1", -1), ("True", -1), ("0", 0), ("False", 0), ("n", 0)]
+    ("hip", "value", "expected"),
+    [
+        (None, None, -1),
+        (None, "0", 0),
+        (ROCM_7_2, None, -1),
+        (ROCM_7_2, "False", 0),
+        (ROCM_7_2, "n", 0),
+        (ROCM_10_2, None, 0),
+        (ROCM_10_2, "1", -1),
+        (ROCM_10_2, "True", -1),
+    ],
 )
 
 
 @pytest.fixture
-def priorities(monkeypatch, value):
+def priorities(monkeypatch, hip, value):
     """Sets the variable, and returns the priorities of the streams that are created from then on."""
     created = []
 
@@ -26,6 +39,7 @@ def priorities(monkeypatch, value):
         created.append(priority)
         return Mock()
 
+    monkeypatch.setattr(torch.version, "hip", hip)
     monkeypatch.delenv(VARIABLE, raising=False)
     if value is not None:
         monkeypatch.setenv(VARIABLE, value)

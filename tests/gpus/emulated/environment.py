@@ -62,6 +62,7 @@ def emulated_gpu(personality, driver=False):
     }
     if personality == "rocm":
         variables |= config.settings({"SLURM_FT_SITE": "mi300x-infiniband"}, EMULATOR).variables()
+        variables["GPU_MAX_HW_QUEUES"] = "2"  # as AMD Primus sets it; a collective then blocks all queues more often
     if driver:
         toolchain.library("host")
         variables |= toolchain.fake_environ(personality, GPU_PLATFORM=f"{personality},host")

@@ -30,7 +30,7 @@ LONG = timedelta(seconds=NEVER)
 
 
 def streams_share_queues(expected):
-    """The profile of the MI300X sets two queues."""
+    """The environment sets two queues."""
     streams = [torch.cuda.Stream(priority=priority) for priority in (0, 0, -1, -1)]
     earlier = streams[2].record_event()
     task = lib.begin_task()

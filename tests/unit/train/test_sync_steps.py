@@ -108,6 +108,33 @@ def test_a_reduction_on_an_accelerator_starts_and_ends_on_its_own_stream(manager
     assert used == [own_stream, own_stream]
 
 
+class Quorum:
+    def may_launch(self, needed):
+        return True
+
+
+def test_a_backward_pass_looks_up_each_parameter_only_a_few_times(manager, monkeypatch):
+    parameters = [torch.zeros(1, requires_grad=True) for _ in range(200)]
+    unused = torch.zeros(1, requires_grad=True)
+    reducer = GradientReducer(manager, DataParallelRanks(torch.nn.Module()), torch.device("cpu"))
+    reducer.track([unused, *parameters], reset=True)
+    quorum = Quorum()
+    lookups = []
+    monkeypatch.setattr(torch.Tensor, "__hash__", lambda tensor: lookups.append(None) or id(tensor))
+
+    for early_reductions in (0, 1, 1):
+        lookups.clear()
+        manager.allreduce.reset_mock()
+        reducer.watch(quorum.may_launch)
+        for parameter in reversed(parameters):
+            assert not manager.allreduce.called
+            parameter.sum().backward()
+        assert manager.allreduce.call_count == early_reductions
+        assert len(lookups) < 20 * len(parameters)
+        reducer.stop_watching()
+        reducer.discard()
+
+
 def test_diloco_fragments_may_share_only_frozen_parameters(manager):
     first = torch.nn.Linear(2, 2)
     second = torch.nn.Linear(2, 2)

@@ -62,6 +62,7 @@ class GradientReducer:
         self._counts: Counter[torch.Tensor] = Counter()  # in the order of the latest gradients
         self._expected: Counter[torch.Tensor] = Counter()  # the counts of the previous step
         self._ready: dict[torch.Tensor, torch.Tensor] = {}  # the gradients that have reached that count
+        self._checked: Counter[_Bucket] = Counter()  # how many of its first parameters a bucket does not wait for
         self._destinations: dict[torch.Tensor, torch.Tensor] = {}  # this rank's part of each gradient
         self._may_launch: weakref.WeakMethod[Callable[[bool], bool]] | None = None
         # Hooks run on various streams, and torchft requires one stream for the start and the end of a collective.
@@ -123,12 +124,25 @@ class GradientReducer:
             self._ready[parameter] = gradient
             self._stream.follow()
             for bucket in self._order[len(self._reductions) :]:
-                complete = all(p in self._ready or not self._expected[p] for p in bucket.parameters)
+                complete = self._is_complete(bucket)
                 is_allowed = may_launch(complete)  # also for an incomplete bucket, because it requests the quorum
                 if not (is_allowed and complete):
                     break
                 with self._stream.active():
                     self._launch(bucket, self._flatten(bucket), early=True)
+
+    def _is_complete(self, bucket: _Bucket) -> bool:
+        """Returns whether all expected gradients of a bucket are ready.
+
+        It is asked for each gradient, so it continues where it has stopped. A gradient stays ready during a step.
+        """
+        for index in range(self._checked[bucket], len(bucket.parameters)):
+            parameter = bucket.parameters[index]
+            if self._expected[parameter] and parameter not in self._ready:
+                self._checked[bucket] = index
+                return False
+        self._checked[bucket] = len(bucket.parameters)
+        return True
 
     def _flatten(self, bucket: _Bucket) -> torch.Tensor:
         parts = []
@@ -155,6 +169,7 @@ class GradientReducer:
         with self._lock:
             self._may_launch = None
             self._ready = {}
+            self._checked = Counter()
             if self._counts:
                 self._expected = self._counts.copy()
 

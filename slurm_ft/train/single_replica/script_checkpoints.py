@@ -31,7 +31,6 @@ from slurm_ft.train.single_replica.state.epochs import Epochs
 from slurm_ft.train.single_replica.step_state import Packed, StepState
 from slurm_ft.train.state import fingerprint, tensor_bytes
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
 from slurm_ft.util.debug_log import debug
 
@@ -74,8 +73,9 @@ class ScriptCheckpoints:
         is_training_thread = threading.current_thread() is threading.main_thread()  # any other may be at another step
         if commit is None or saved is None or not is_training_thread:
             return
-        trained = (p for optimizer in self._sources.optimizers for p in parameters_of(optimizer) if p.requires_grad)
-        may_be_checkpoint = 2 * own_saves.count_elements(saved) >= sum(p.numel() for p in trained)
+        groups = (group for optimizer in self._sources.optimizers for group in optimizer.param_groups)
+        trained = (parameter for group in groups for parameter in group["params"] if parameter.requires_grad)
+        may_be_checkpoint = own_saves.is_half_as_large(saved, trained)
         own = self._step_state.pack(commit.step) if may_be_checkpoint else None
         if own is None:  # also when the script has swapped in averaged weights
             return

@@ -1,13 +1,14 @@
 """The pattern that slurm-ft suggests matches the script's checkpoint, and the next one."""
 
 import io
+from unittest.mock import Mock
 
 import pytest
 
 from slurm_ft.core.preset import Preset, find_checkpoint
 from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave, SaveWatcher
+from slurm_ft.train.runtime.monitors.own_saves import Content, OwnSave, SaveWatcher, content_of, is_half_as_large
 
 
 @pytest.mark.parametrize(
@@ -63,3 +64,18 @@ def test_checkpoint_is_told_from_other_files_and_followed_to_its_name(tmp_path, 
         watcher.before_rename(str(tmp_path / "tmp"), str(tmp_path / target))
         (tmp_path / target).touch()
         assert step() == [(target, Content.STATE)]
+
+
+def test_saving_one_tensor_does_not_read_all_weights(monkeypatch):
+    """torch.distributed.checkpoint calls torch.save() for each tensor."""
+    torch = pytest.importorskip("torch")
+    numel = Mock(return_value=4)
+    weights = [Mock(numel=numel) for _ in range(100)]
+    monkeypatch.setattr(observer, "counter", Mock(optimizers={0: Mock(param_groups=[{"params": weights}])}))
+
+    assert content_of(torch.zeros(4)) is Content.OTHER
+    assert not numel.called
+    assert not is_half_as_large(torch.zeros(4), weights)
+    assert numel.call_count == 3
+    assert content_of({"half": torch.zeros(200)}) is Content.WEIGHTS
+    assert content_of({"less": torch.zeros(199)}) is Content.OTHER

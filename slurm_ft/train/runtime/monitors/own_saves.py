@@ -6,10 +6,11 @@ Like hooks.py, this module needs only the standard library.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -124,6 +125,15 @@ def count_elements(value: Any, depth: int = MAX_DEPTH) -> int:
     return sum(count_elements(item, depth - 1) for item in _items(value))
 
 
+def is_half_as_large(saved: Any, weights: Iterable[Any]) -> bool:
+    """Returns whether an object that is being saved has at least half as many elements as the `weights`.
+
+    It reads no more of them than it must, because torch.distributed.checkpoint calls torch.save() for each tensor.
+    """
+    limit = 2 * count_elements(saved)
+    return all(total <= limit for total in itertools.accumulate(weight.numel() for weight in weights))
+
+
 def _items(value: Any) -> list[Any]:
     """Returns the first values of a mapping, list or tuple. Other objects have none."""
     if isinstance(value, Mapping):
@@ -182,9 +192,8 @@ def content_of(saved: Any) -> Content:
         return Content.WEIGHTS
     if _has_optimizer(saved):
         return Content.PART if _is_optimizer(saved) else Content.STATE
-    trained = sum(weight.numel() for weight in _trained_weights())
     has_names = isinstance(saved, (Mapping, sys.modules["torch"].nn.Module))
-    if has_names and 2 * count_elements(saved) >= trained:
+    if has_names and is_half_as_large(saved, _trained_weights()):
         return Content.WEIGHTS
     return Content.OTHER
 

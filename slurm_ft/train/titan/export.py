@@ -139,11 +139,12 @@ def _converted(
     saved_names = {name: first_names[tied] for name, tied in model.named_parameters(remove_duplicate=False)}
     missing = sum(parameter.numel() for parameter in model.parameters())
     buffers = module_buffers(model).keys()
+    reader = _Reader(checkpoint)
     dropped = []
     for prefix, layer in _layers(model):
         layer.to_empty(device="cpu")
         if save is None:
-            state = _load_distributed(layer.state_dict(prefix=prefix), checkpoint)
+            state = _load_distributed(layer.state_dict(prefix=prefix), reader)
         else:
             for name, tensor in (dict(layer.named_parameters()) | module_buffers(layer)).items():
                 save.fill(tensor, saved_names.get(prefix + name, prefix + name))
@@ -174,13 +175,24 @@ def _layers(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
             yield f"{name}.", child
 
 
-def _load_distributed(state: State, checkpoint: Path) -> State:
+class _Reader(dcp.FileSystemReader):  # type: ignore[misc]
+    """Reads a checkpoint's metadata once. It describes all layers, and torch would parse it again for each."""
+
+    _metadata: dcp.Metadata | None = None
+
+    def read_metadata(self) -> dcp.Metadata:
+        if self._metadata is None:
+            self._metadata = super().read_metadata()
+        return self._metadata
+
+
+def _load_distributed(state: State, reader: _Reader) -> State:
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is")  # a single process is intended
-            dcp.load(state, checkpoint_id=checkpoint, no_dist=True)
+            dcp.load(state, storage_reader=reader, no_dist=True)
     except dcp.CheckpointException as failure:
-        raise unreadable(checkpoint, failure.failures[0][0]) from None
+        raise unreadable(Path(reader.path), failure.failures[0][0]) from None
     return state
 
 

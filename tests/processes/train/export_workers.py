@@ -133,6 +133,28 @@ def _export(source, output, *options):
     export_command.main([str(source), str(output), *options], standalone_mode=False)
 
 
+def assert_metadata_is_parsed_once(folder):
+    import pickle
+    from types import SimpleNamespace
+    from unittest import mock
+
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    from slurm_ft.train.titan import export
+
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
+    saved = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    dcp.save(saved, checkpoint_id=folder, no_dist=True)
+    described = SimpleNamespace(build=lambda: (model, SimpleNamespace(to_hf=dict)))
+    exported = {}
+    with mock.patch.object(pickle, "load", wraps=pickle.load) as parse:
+        for layer in export._converted(described, folder, None, torch.float32):
+            exported |= layer
+    assert parse.call_count == 1
+    torch.testing.assert_close(exported, saved, rtol=0, atol=0)
+
+
 def assert_logits(folder, run, record, config, start, tolerance=1e-4):
     """transformers computes from `folder` what torchtitan's model computes from the recorded weights."""
     import torch

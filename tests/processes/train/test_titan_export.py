@@ -50,6 +50,10 @@ def test_life_of_a_tied_model(train, in_fork, model):
     in_fork(workers.assert_export_survives_deletion, second.folder / "titan/saves/step-3", second.folder, model)
 
 
+def test_the_metadata_of_a_distributed_checkpoint_is_parsed_once(in_fork, tmp_path):
+    in_fork(workers.assert_metadata_is_parsed_once, tmp_path)
+
+
 def test_export_after_an_upgrade_works_or_names_the_versions(in_fork):
     in_fork(workers.assert_other_versions_work_or_are_named)
 

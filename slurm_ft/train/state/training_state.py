@@ -40,10 +40,19 @@ ORIGINAL = "tensor.original."
 """The name prefix of DiLoCo's weights of the last sync step. They are in host memory, but the GPU writes them."""
 
 
-def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
-    """Returns whether a parameter's step counter is on the CPU. It is, unless the optimizer is capturable or fused."""
-    groups = [group for group in optimizer.param_groups if any(parameter is other for other in group["params"])]
-    return not any(group.get("capturable") or group.get("fused") for group in groups)
+def _counts_on_host(group: State) -> bool:
+    """Returns whether a group's step counters are on the CPU. They are, unless it is capturable or fused."""
+    return not (group.get("capturable") or group.get("fused"))
+
+
+def _find_parameter(optimizer: torch.optim.Optimizer, number: int) -> tuple[torch.Tensor, State]:
+    """Returns `parameters_of(optimizer)[number]` and its group, without listing all parameters."""
+    index = number
+    for group in optimizer.param_groups:
+        if index < len(group["params"]):
+            return group["params"][index], group
+        index -= len(group["params"])
+    raise IndexError(f"the optimizer has no parameter {number}")
 
 
 class TrainingState:
@@ -147,10 +156,10 @@ class TrainingState:
         kind, index, number, key = entry.name.split(".", 3)
         assert kind == "optimizer"
         optimizer = self.optimizers[int(index)]
-        parameter = parameters_of(optimizer)[int(number)]
+        parameter, group = _find_parameter(optimizer, int(number))
         value = view
         if to_device:
-            stays_on_host = key == "step" and counts_on_host(optimizer, parameter)
+            stays_on_host = key == "step" and _counts_on_host(group)
             if not stays_on_host:
                 value = view.to(local(parameter).device)
         if entry.sharded and isinstance(parameter, DTensor):

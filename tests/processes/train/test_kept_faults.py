@@ -20,7 +20,7 @@ from slurm_ft.train.kept import Kept, keep
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from slurm_ft.train.single_replica.memory import live_store, selection, snapshots
 from slurm_ft.train.state.tensor_layout import Entry
-from slurm_ft.train.state.training_state import TrainingState, counts_on_host
+from slurm_ft.train.state.training_state import TrainingState
 from tests.processes.train import fake_keeper
 from tests.processes.train.fake_keeper import Keeper, keeping, train
 
@@ -274,13 +274,31 @@ def test_optimizer_state_is_restored_to_its_device() -> None:
         optimizer = torch.optim.AdamW(model.parameters())
         optimizer.param_groups[0]["fused"] = fused
         sources = TrainingState([model], [optimizer])
-        assert counts_on_host(optimizer, model.weight) is not fused
         for key in ("step", "exp_avg"):
             sources.add_optimizer_tensor(
                 Entry(f"optimizer.0.0.{key}", "", (), (), 0, False), torch.zeros(()), to_device=True
             )
         state = optimizer.state[model.weight]
         assert (state["step"].device.type, state["exp_avg"].device.type) == (device, "meta")
+
+
+class UnlistedParameters(list):
+    def __iter__(self):
+        pytest.fail("listing the parameters for each tensor makes a restore quadratic")
+
+
+def test_optimizer_state_is_restored_without_listing_the_parameters() -> None:
+    parameters = [torch.zeros(1, device="meta", requires_grad=True) for _ in range(5)]
+    optimizer = torch.optim.AdamW([{"params": parameters[:2]}, {"params": parameters[2:], "capturable": True}])
+    sources = TrainingState([], [optimizer])
+    for group in optimizer.param_groups:
+        group["params"] = UnlistedParameters(group["params"])
+    for number in range(5):
+        entry = Entry(f"optimizer.0.{number}.step", "", (), (), 0, False)
+        sources.add_optimizer_tensor(entry, torch.zeros(number), to_device=True)
+    steps = [optimizer.state[parameter]["step"] for parameter in parameters]
+    assert [len(step) for step in steps] == [0, 1, 2, 3, 4]
+    assert [step.is_cpu for step in steps] == [True, True, False, False, False]
 
 
 class Sync:

@@ -251,7 +251,8 @@ class OptimizerCheckpoints:
         # A model may leave frozen weights out of its state_dict(). The script loads those, and may choose others.
         weights = [name.removeprefix("model.0.") for name in differing if name.startswith("model.0.")]
         omitted = [name for name in weights if f"model.{name}" not in stored]
-        damaged = [name for name in differing if name.removeprefix("model.0.") not in omitted]
+        excused = {f"model.0.{name}" for name in omitted}
+        damaged = [name for name in differing if name not in excused]
         if damaged:
             hint = "restore that checkpoint from a backup, or move it away to resume from an older one"
             refusal.refuse(stamp.describe_mismatch(damaged, path), hint)

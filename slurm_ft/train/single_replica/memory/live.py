@@ -172,7 +172,7 @@ class Live:
     def pin(self, name: str) -> None:
         """Pins the host segment that holds the tensor `name`."""
         for memory in self.memories:
-            if any(entry.name == name for entry in memory.layout.entries):
+            if name in memory.names:
                 memory.pin()
 
     def grow(self, allocator: Allocator, tensors: Mapping[str, torch.Tensor], sharded: set[str]) -> None:

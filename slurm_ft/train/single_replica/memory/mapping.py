@@ -53,6 +53,7 @@ class KeptMemory:
         self.kind = kind
         self.parts = parts
         self.layout = layout
+        self.names = {entry.name for entry in layout.entries}
         self._map = mapped
         self._pinned = False
         self._word = ctypes.c_uint64.from_buffer(mapped, COMMIT_AT)

@@ -101,6 +101,11 @@ class TrainingState:
             named = [self.parameters(module) | module_buffers(module) for module in self.modules]
             return [{name: local_shard(tensor) for name, tensor in tensors.items()} for tensors in named]
 
+    def frozen_shards(self) -> list[torch.Tensor]:
+        """Returns those of the `weights` that belong to parameters which do not require a gradient."""
+        parameters = (parameter for module in self.modules for parameter in self.parameters(module).values())
+        return [local_shard(parameter) for parameter in parameters if not parameter.requires_grad]
+
     def load_weights(self, weights: list[State]) -> None:
         """Copies the result of `weights` in place. Raises ValueError if it belongs to another model."""
         for own, received in zip(self.weights(), weights, strict=True):

@@ -30,7 +30,7 @@ from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase
 from slurm_ft.train.titan.data import MicroBatchLoader
@@ -107,6 +107,7 @@ class Trainer(TitanReplica):
         self._reports = Reports(self, self._late_start)
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
+            ManagerView(self.manager).transport.frozen_tensors = self.state.frozen_shards
             self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
         self._storage = TitanStorage(self)
         self._early_syncs = EarlySyncs(self, self._step_counter, self._storage)

@@ -14,6 +14,7 @@ from typing import Any
 from unittest import TestCase, mock
 
 import torch
+import transport_workers
 from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, same, simulate_gpu
 
 from slurm_ft.native import Unavailable
@@ -36,6 +37,10 @@ def fabric_writes_in_place() -> None:
             donor.disallow_checkpoint()
             assert receiver.bytes_put == receiver.bytes_received == 4 * 3077
     assert same(own["user"], big_state(2)["user"])
+
+
+def frozen_weights_move_only_if_they_differ() -> None:
+    transport_workers.frozen_weights_move_only_if_they_differ(BACKEND)
 
 
 def transfer_resumes_from_another_donor() -> None:

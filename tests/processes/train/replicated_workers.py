@@ -232,6 +232,31 @@ def unused_nan() -> None:
     assert net.weight.item() < 1
 
 
+def adapters(seed: int, dies_at: int = 0) -> None:
+    """Trains small adapters between 1 MB of frozen weights, with FSDP."""
+    import torch
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from slurm_ft.train import ReplicatedOptimizer
+
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(seed)
+    net = torch.nn.Sequential()
+    for _ in range(4):
+        net.extend([torch.nn.Linear(256, 256).requires_grad_(False), torch.nn.LayerNorm(256)])
+    fully_shard(net, mesh=init_device_mesh("cpu", (RANKS,)))
+    optimizer = ReplicatedOptimizer(net, torch.optim.SGD(net.parameters(), lr=0.1))
+    if dies_at:
+        die_in_reduction(optimizer.manager, dies_at)
+    while optimizer.current_step() < 6:
+        optimizer.zero_grad()
+        net(torch.ones(256)).square().mean().backward()
+        optimizer.step()
+    send("trained", digest=digest(weights(net)), apart=0.0, heals=optimizer.manager.heals)
+    torch.distributed.destroy_process_group()
+
+
 def foreign_types(dies_at: int = 0) -> None:
     """Trains with a learning rate from NumPy, and with a state that `weights_only` refuses."""
     import collections

@@ -95,6 +95,17 @@ def test_heal_carries_values_of_any_type(start_run):
     assert len({event["digest"] for event in reports}) == 1, reports
 
 
+@pytest.mark.parametrize(("seed", "moves_frozen"), [(0, False), (1, True)])
+def test_heal_moves_frozen_weights_only_if_they_differ(start_run, seed, moves_frozen):
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
+    survivors = run.start(workers.adapters, 0, replica=0, ranks=2)
+    run.join(run.start(workers.adapters, 0, 3, replica=1, ranks=2))
+    reports = trained(run, survivors + run.start(workers.adapters, seed, replica=1, ranks=2))
+    assert len({event["digest"] for event in reports}) == 1, reports
+    moved = sum(event["bytes"] for event in run.agent.events if event["type"] == "transfer")
+    assert moved > 1e6 if moves_frozen else moved == 4 * 2 * 256 * 4
+
+
 @pytest.mark.parametrize(("seed", "warns"), [(0, False), (1, True)])
 def test_late_replica_0_warns_if_it_had_other_initial_weights(start_run, seed, warns):
     run = start_run(2)

@@ -54,6 +54,24 @@ def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_
     in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
 
 
+@only_0_3
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param(MODES["per-step"], id="per-step"),
+        pytest.param(MODES["streaming"], id="streaming", marks=pytest.mark.long),
+        pytest.param(("--mode", "local-sgd", "--sync-steps", "2"), id="local-sgd", marks=pytest.mark.long),
+    ],
+)
+def test_a_heal_of_lora_moves_no_frozen_weights(start_run, in_fork, language, mode):
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
+    keeps_frozen = ("--parallelism.spmd_backend", "partial_dtensor")  # torchtitan's other backend unfreezes all weights
+    train(run, "learning_workers:lora", *language, *mode, *keeps_frozen, "--steps=8", kill_at=5)
+    moved = [event["bytes"] for event in run.agent.events if event["type"] == "transfer"]
+    assert moved and max(moved) < 1e6  # the frozen weights have 11 MB
+    in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
+
+
 def test_an_outer_step_of_one_without_momentum_is_ordinary_training(start_run, in_fork, language):
     ordinary = start_run(1)
     diloco = start_run(1)

@@ -32,6 +32,9 @@ SCENARIOS = [
     "moving_transfer_outlasts_the_timeout",
     "heal_corrects_a_striped_prefetch",
     "local_tensors_are_left_out",
+    "frozen_weights_move_only_if_they_differ",
+    "other_weights_may_be_frozen_after_a_prefetch",
+    "trained_weights_are_checksummed_once",
     "pause_excludes_the_pass_of_the_peers",
 ]
 THROUGH_STAGES = [
@@ -41,9 +44,11 @@ THROUGH_STAGES = [
     "transfer_resumes_from_another_donor",
     "broken_connection_resumes",
     "a_damaged_chunk_is_noticed",
+    "frozen_weights_move_only_if_they_differ",
 ]
 BY_FABRIC = [
     "fabric_writes_in_place",
+    "frozen_weights_move_only_if_they_differ",
     "transfer_resumes_from_another_donor",
     "donor_survives_a_killed_receiver",
     "unavailable_fabric_falls_back_to_tcp",

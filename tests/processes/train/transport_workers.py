@@ -16,6 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import torch
 from hypothesis import example, given, settings
@@ -27,6 +28,7 @@ from slurm_ft.train.replicas.healing.transport import (
     PeerTransport,
     TransportError,
     fabric,
+    incoming,
 )
 from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
 from slurm_ft.train.runtime import progress
@@ -360,6 +362,73 @@ def local_tensors_are_left_out() -> None:
     expected = {"user": {"w": big_state(9)["user"]["w"], "b": sent["user"]["b"]}, "step": 2}
     assert same(receiver.recv_checkpoint(0, donor.metadata(), 2, LONG), expected)
     assert same(make().recv_checkpoint(0, donor.metadata(), 2, LONG), sent)
+
+
+FROZEN = ("base0", "base1", "base2", "base3")
+ADAPTER_BYTES = 4 * 40
+
+
+def adapted_state(frozen_seed: int, seed: int) -> dict[str, torch.Tensor]:
+    """An adapter follows each frozen weight, which is smaller than a chunk of 1000 bytes."""
+    state = {}
+    for number, name in enumerate(FROZEN):
+        state[name] = torch.randn(180, generator=torch.Generator().manual_seed(10 * frozen_seed + number))
+        state[f"adapter{number}"] = torch.full([10], float(seed))
+    return state
+
+
+def donor_with_frozen(state: dict[str, torch.Tensor], names: tuple[str, ...] = FROZEN) -> Transport:
+    donor = make(chunk_bytes=1000)
+    donor.frozen_tensors = lambda: [state[name] for name in names]
+    donor.offer("state", 2, state)
+    donor.send_checkpoint([1], 2, state, LONG)
+    return donor
+
+
+def heal(receiver: Transport, donor: Transport) -> int:
+    """Heals in place to `adapted_state(1, 2)`, and returns the bytes that have moved."""
+    assert same(receiver.recv_checkpoint(0, donor.metadata(), 2, LONG), adapted_state(1, 2))
+    assert receiver.into is None or same(receiver.into(), adapted_state(1, 2))
+    assert not receiver.torn
+    return receiver.bytes_received
+
+
+def frozen_weights_move_only_if_they_differ(backend: str = "tcp") -> None:
+    donor = donor_with_frozen(adapted_state(1, 2))
+
+    def moved(own: dict[str, torch.Tensor]) -> int:
+        return heal(make(into=lambda: own, backend=backend), donor)
+
+    assert moved(adapted_state(1, 9)) == ADAPTER_BYTES
+    assert moved(adapted_state(8, 9)) == ADAPTER_BYTES + 3000
+    one_differs = adapted_state(1, 9)
+    one_differs["base0"][0] += 1
+    assert moved(one_differs) == ADAPTER_BYTES + 1000
+    heal(make(backend=backend), donor)
+
+    own = adapted_state(1, 9)
+    receiver = make(into=lambda: own, backend=backend)
+    receiver.prefetch([donor.metadata()], "state", 2, own)
+    assert receiver.bytes_received == ADAPTER_BYTES and receiver.torn
+    assert heal(receiver, donor) == 0
+
+
+def other_weights_may_be_frozen_after_a_prefetch() -> None:
+    """The weights have one shape, so only the frozen ones tell the two orders apart."""
+    state = {name: adapted_state(1, 2)[name] for name in FROZEN}
+    own = {name: torch.zeros(180) for name in FROZEN}
+    receiver = make(into=lambda: own)
+    receiver.prefetch([donor_with_frozen(state, FROZEN[:2]).metadata()], "state", 2, own)
+    received = receiver.recv_checkpoint(0, donor_with_frozen(state, FROZEN[2:]).metadata(), 2, LONG)
+    assert same(received, state) and same(own, state)
+
+
+def trained_weights_are_checksummed_once() -> None:
+    own = adapted_state(1, 9)
+    for names, expected in ((FROZEN, 3000 + ADAPTER_BYTES), ((), 4 * 720 + ADAPTER_BYTES)):
+        with mock.patch.object(incoming, "digest", wraps=incoming.digest) as digest:
+            heal(make(into=lambda: own), donor_with_frozen(adapted_state(1, 2), names))
+        assert sum(len(buffer) for call in digest.call_args_list for buffer in call.args[0]) == expected
 
 
 class Cutter:

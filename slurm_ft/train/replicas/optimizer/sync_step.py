@@ -25,6 +25,7 @@ import torch
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import collectives
+from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
 from slurm_ft.train.replicas.optimizer import blame
@@ -83,6 +84,8 @@ class SyncStep(Step):
         manager.announce_handover()
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         manager.register_state_dict_fn(INITIAL_KEY, self._initial.load_from_peer, self._initial.for_peer)
+        if isinstance(self._view.transport, PeerTransport):  # a script's own Manager may have another
+            self._view.transport.frozen_tensors = state.frozen_shards
         # Connections that open while a quorum's process group forms count as its own, and its abort would close them.
         replica().barrier()
         if manager.joining:

@@ -38,6 +38,8 @@ class ServedState:
     step: int
     skeleton: Skeleton
     data: ChunkedTensors
+    frozen: list[int]
+    """The numbers of the skeleton's tensors that come first in `data` (frozen.py)."""
     shared: ServedState | None = None
     """The same state without its local tensors."""
     digests: dict[int, bytes] = field(default_factory=dict)
@@ -226,7 +228,7 @@ class Donor:
         try:
             response: dict[str, Any] = {"ok": True}
             if request.get("skeleton"):
-                response.update(skeleton=served.skeleton, chunk_bytes=served.data.chunk_bytes)
+                response.update(skeleton=served.skeleton, chunk_bytes=served.data.chunk_bytes, frozen=served.frozen)
             connection.send_message(response)
             self._send_chunks(connection, served)
         finally:

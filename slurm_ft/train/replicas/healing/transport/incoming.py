@@ -11,6 +11,7 @@ from typing import Any
 
 from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
+from slurm_ft.train.replicas.healing.transport.frozen import frozen_first
 from slurm_ft.train.replicas.healing.transport.wire import PeerGone, PeerRefused, TransportError, digest
 from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton, unflatten
@@ -24,9 +25,12 @@ Expose = Callable[[ChunkedTensors], ExposedMemory | None]
 """Opens the target tensors to libfabric writes, or returns None if TCP is to be used."""
 
 
-def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
-    """Returns a value that is equal for states whose chunks correspond."""
-    return [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
+def layout(tensors: list[Any], frozen: list[int]) -> tuple[Any, ...]:
+    """Returns a value that is equal for states whose chunks correspond.
+
+    `frozen` decides the order. Without it, weights of one shape could take each other's memory.
+    """
+    return frozen, [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
 
 
 @dataclass
@@ -38,7 +42,7 @@ class PartialState:
     tensors: list[Any]
     chunks: set[int] = field(default_factory=set)
     unverified: set[int] = field(default_factory=set)
-    """Chunks from earlier transfers. They are kept if their checksums match the donor's."""
+    """Chunks from earlier transfers or of frozen weights. They are kept if their checksums match the donor's."""
 
     def has_same_chunks(self, other_layout: Any, chunk_bytes: int) -> bool:
         return bool(self.layout == other_layout and self.data.chunk_bytes == chunk_bytes)
@@ -68,7 +72,7 @@ class IncomingState:
         self.partial = partial
         self.missing: deque[int] = deque()
         self.wrote = False
-        self._checksums: dict[int, bytes] = {}  # of the chunks that an earlier transfer has left
+        self._checksums: dict[int, bytes] = {}  # of the unverified chunks
 
         self._lock = threading.Lock()  # guards the byte counts
         self.bytes_received = 0
@@ -78,17 +82,20 @@ class IncomingState:
         self._expose = expose
         self._exposed: ExposedMemory | None = None
 
-    def allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
+    def allocate(
+        self, skeleton: Skeleton, frozen: list[int], chunk_bytes: int, own: Any, trusted: bool
+    ) -> tuple[Any, PartialState]:
         """Builds the state to receive into, reuses what an earlier transfer has received, and queues all chunks."""
         if chunk_bytes < 1:
             raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
-        state, tensors = unflatten(skeleton, own, trusted)
-        shape = layout(tensors)
+        state, numbered = unflatten(skeleton, own, trusted)
+        shape = layout(numbered, frozen)
+        tensors, frozen_chunks = frozen_first(numbered, frozen, chunk_bytes)
         earlier = self.partial
-        unverified = set[int]()
+        unverified = set(range(frozen_chunks))
         if earlier is not None and earlier.has_same_chunks(shape, chunk_bytes):
             earlier.share_memory_with(tensors)
-            unverified = earlier.chunks | earlier.unverified
+            unverified |= earlier.chunks | earlier.unverified
         self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors, unverified=unverified)
         self.missing = deque(range(self.partial.data.chunks))
         return state, self.partial
@@ -112,7 +119,7 @@ class IncomingState:
                 logger.warning("a donor sent %d bytes over TCP instead of libfabric; its log says why", over_tcp)
 
     def request_chunk(self, connection: wire.Connection, partial: PartialState, chunk: int) -> None:
-        """Asks the donor for a chunk. With the checksum of an earlier copy, the donor sends it only if it differs."""
+        """Asks the donor for a chunk. With the checksum of this rank's copy, the donor sends it only if it differs."""
         if chunk in partial.unverified:
             self._checksums[chunk] = digest(partial.data.buffers(chunk))
         connection.send([wire.GET.pack(chunk, self._checksums.get(chunk, wire.NO_CHECKSUM))])

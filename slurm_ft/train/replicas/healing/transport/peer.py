@@ -22,6 +22,7 @@ from slurm_ft.train.replicas.healing.transport import pickled
 from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
+from slurm_ft.train.replicas.healing.transport.frozen import frozen_first, frozen_numbers
 from slurm_ft.train.replicas.healing.transport.incoming import PartialState
 from slurm_ft.train.replicas.healing.transport.receiver import Fetch
 from slurm_ft.train.replicas.healing.transport.routes import Avoided, Lane, Route, routes_over
@@ -96,6 +97,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         bytes_put: The part of `bytes_received` that arrived over libfabric.
         cards: The names of the network cards that the last transfer has chosen and used.
         local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
+        frozen_tensors: A function that returns the tensors which a receiver probably has. It gets only what differs.
         has_local_state: Whether this rank already has the local tensors, so that a heal leaves them out.
         trusted: Whether to load any pickled value that is signed with the run's key, rather than safe types only.
         pickles_state: Whether heals send a pickled copy of the state, like torchft's transport. Nothing is then
@@ -134,6 +136,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.stall = stall
         self.chunk_bytes = chunk_bytes
         self.local_tensors: Callable[[], list[Any]] = list
+        self.frozen_tensors: Callable[[], list[Any]] = list
         self.has_local_state = False
         self.trusted = False
         self.pickles_state = False
@@ -180,8 +183,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def _serve(self, step: int, state: Any, omit: list[Any]) -> ServedState:
         """Splits a state into the chunks that a donor serves, without the tensors in `omit`."""
-        skeleton, tensors = flatten(state, omit)
-        return ServedState(step, skeleton, ChunkedTensors(tensors, self.chunk_bytes))
+        skeleton, numbered = flatten(state, omit)
+        frozen = frozen_numbers(numbered, self.frozen_tensors())
+        tensors = frozen_first(numbered, frozen, self.chunk_bytes).tensors
+        return ServedState(step, skeleton, ChunkedTensors(tensors, self.chunk_bytes), frozen)
 
     def disallow_checkpoint(self) -> None:
         """Stops serving the state, and waits until no peer is reading it."""

@@ -101,7 +101,8 @@ class Fetch:
         self.started = True
         with contextlib.ExitStack() as stack:
             stack.callback(connection.close)
-            state, arrived = self.incoming.allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
+            chunk_bytes = int(response["chunk_bytes"])
+            state, arrived = self.incoming.allocate(response["skeleton"], response["frozen"], chunk_bytes, own, trusted)
             stack.callback(self.incoming.close_exposed)
             self._run_lanes(connection)
         if len(arrived.chunks) >= arrived.data.chunks:

@@ -2,7 +2,7 @@
 
     both       prove that they hold the run's key (slurm_ft/wire/peer_stream.py)
     receiver   {"step": N, "seconds": T}
-    donor      {"ok": true, "skeleton": ...} or {"ok": false, "why": "error message"}
+    donor      {"ok": true, "skeleton": ..., "frozen": ...} or {"ok": false, "why": "error message"}
     receiver   any number of pipelined GETs: chunk number, checksum of the receiver's copy or zeros
     donor      one CHUNK per GET, in order: SAME, SENT or PUT, size, checksum; after SENT, the bytes
 
@@ -13,7 +13,8 @@ state. A request {"query": ...} gets one JSON response instead (catch_up/). With
 To use libfabric (fabric.py), the receiver first sends a GET for the chunk INVITE and {"provider": ..., "address": ...,
 "places": ...}, where `places` lists its memory regions. The donor then writes chunks remotely and responds with PUT.
 
-Both sides parse only JSON and fixed-size headers. state/codec.py describes how a state is encoded.
+Both sides parse only JSON and fixed-size headers. state/codec.py describes how a state is encoded, and frozen.py the
+order of its tensors.
 """
 
 from __future__ import annotations

@@ -121,6 +121,14 @@ def test_lighthouse_starts_for_the_baselines(tmp_path):
 
 @pytest.mark.long
 @needs_torchft
+def test_tensors_measures_every_way():
+    out, _ = run("tensors", "--tensors", "20", "--frozen")
+    rows = [line.strip("| ").split(" | ") for line in out.splitlines()[2:]]
+    assert [(row[0], row.count("-")) for row in rows] == [("plain", 2), ("replicas", 0), ("keep", 2)]
+
+
+@pytest.mark.long
+@needs_torchft
 def test_transport_measures_every_method(tmp_path):
     figures = tmp_path / "out.json"
     out, _ = run("transport", "--quick", "--json", str(figures))

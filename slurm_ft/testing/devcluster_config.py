@@ -83,6 +83,9 @@ SchedulerParameters=batch_sched_delay=0,sched_interval=2,bf_interval=2
 PartitionName=dev Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 {extra}"""
 
+CGROUP_CONF = "CgroupPlugin=cgroup/v1\n"
+"""The nodes use no cgroups, but slurmd always loads a plugin. That for version 2 would need systemd and root."""
+
 ACCOUNTING = """\
 JobAcctGatherType=jobacct_gather/linux
 JobAcctGatherFrequency=1
@@ -234,6 +237,7 @@ def write_files(folder: Path, shape: Shape, ports: list[int]) -> None:
         (folder / f"gpu{number}").symlink_to("/dev/null")
     (folder / "plugstack.conf").touch()
     (folder / "gres.conf").write_text(gres_conf(folder, shape))
+    (folder / "cgroup.conf").write_text(CGROUP_CONF)
     (folder / "slurm.conf").write_text(slurm_conf(folder, shape, ports))
     if shape.all_users:
         _open_to_all_users(folder, shape)
@@ -243,7 +247,7 @@ def _open_to_all_users(folder: Path, shape: Shape) -> None:
     """Lets others reach munge's socket, the configuration and their batch scripts. The key stays private."""
     for name in (".", "spool", *(f"spool/{host}" for host in shape.names)):
         (folder / name).chmod(0o755)
-    for name in ("slurm.conf", "gres.conf", "plugstack.conf"):
+    for name in ("slurm.conf", "gres.conf", "cgroup.conf", "plugstack.conf"):
         (folder / name).chmod(0o644)
 
 

@@ -5,6 +5,7 @@ The faults and the comparison with plain PyTorch are those of the test on the CU
 
 from __future__ import annotations
 
+import importlib
 import shutil
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,8 @@ from gpu_parts.runs import Run
 CONFIG = "gpu_parts.programs.titan_configs:judged"
 TASK_PROLOG = '#!/bin/sh\necho "export NCCL_HOSTID=$SLURMD_NODENAME"\n'
 """NCCL refuses two ranks on one GPU, unless it takes them for different nodes."""
+TOLERANCE = 1e-4
+"""The reference trains on a CPU, whose float32 kernels round differently. An update moves a weight by up to 2e-3."""
 
 
 def slurm_root() -> Path:
@@ -37,11 +40,18 @@ def train(mode: str, setup: Setup) -> Iterator[Row]:
     from tests.processes.train import narrow_llama
 
     sys.path.append(narrow_llama.FOLDER)
+    importlib.import_module("titan_records").TOLERANCE = TOLERANCE
     prolog = setup.scratch / "prolog"
     prolog.write_text(TASK_PROLOG)
     prolog.chmod(0o755)
     # The requeued job needs a node in place of the lost one.
-    cluster = DevCluster(hosts=6, gpus=1, folder=setup.scratch / "cluster", slurm_root=slurm_root(), extra_conf=f"TaskProlog={prolog}")
+    cluster = DevCluster(
+        hosts=6,
+        gpus=1,
+        folder=setup.scratch / "cluster",
+        slurm_root=slurm_root(),
+        extra_conf=f"TaskProlog={prolog}",
+    )
     with Run(setup.folder) as run, cluster:
         job = BatchJob(run, cluster, readme_job.script(mode, CONFIG, gpus_per_node=1))
         try:

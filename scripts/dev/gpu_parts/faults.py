@@ -15,7 +15,7 @@ from gpu_parts.sizes import SIZES
 from slurm_ft.core.events import Kind
 
 TOLERANCE = 1e-7
-"""Of a fingerprint. One wrong update changes it by about 0.1."""
+"""Of a fingerprint. A missing update changes it by about 0.01."""
 STEPS_BETWEEN_FAULTS = 6
 MISTAKES = ("bad-index", "out-of-memory")
 """The program makes these itself. `slurm-ft inject` causes the other faults."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from gpu_parts.common import PARTS, Part, Row, Setup, require
 from gpu_parts.runs import Run, in_turns, loop
 
-from slurm_ft.util.statistics import mean, median
+from slurm_ft.util.statistics import mean
 
 TIMED_STEPS = {"small": 3, "124m": 60, "1b": 10}
 GPU_WORK = ("kernel", "gpu_memcpy", "gpu_memset")
@@ -44,7 +44,7 @@ def compare(setup: Setup, starts: Mapping[str, Callable[[Run], None]], **variabl
         [profiled] = run.until(partial(run.records, "profiled"), "the end of its steps")
         [timed] = run.records("timed")
         seconds = mean(timed["seconds"])
-        details = f"{1e3 * seconds:.1f} ms (median {1e3 * median(timed['seconds']):.1f})"
+        details = f"{1e3 * seconds:.1f} ms"
         if means:
             details += f", {1e3 * (seconds - means[0]):+.1f} ms or {seconds / means[0] - 1:+.1%}"
         means.append(seconds)

@@ -103,6 +103,15 @@ def test_run_starts_a_temporary_cluster(short_folder: Path) -> None:
     assert not short_folder.exists()
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root")
+def test_nodes_start_with_cgroup_v2_and_without_systemd(short_folder: Path) -> None:
+    mounts = "mount -t cgroup2 -o ro none /sys/fs/cgroup && mount -t tmpfs none /run"
+    run = [*PROGRAM, "run", "--hosts", "1", "--folder", short_folder, "--", "srun", "echo", "ran"]
+    command = ["unshare", "--mount", "sh", "-c", f'{mounts} && exec "$@"', "sh", *run]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.stdout.split()[-1:] == ["ran"], result.stderr
+
+
 def test_status_without_a_cluster(short_folder: Path) -> None:
     result = invoke("status", "--folder", short_folder)
     assert result.exit_code == 2 and "no devcluster" in result.output

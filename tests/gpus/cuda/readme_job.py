@@ -20,11 +20,11 @@ MODES = {"per-step": "--mode per-step", "diloco": f"--mode diloco --sync-steps {
 
 def script(mode, config, gpus_per_node):
     """Returns the script for two replicas with FSDP on two GPUs each, and a spare node."""
-    nodes_per_replica = 2 // gpus_per_node
+    nodes = 2 // gpus_per_node
     in_small = {
-        "--nodes=16": f"--nodes={2 * nodes_per_replica + 1}",
+        "--nodes=16": f"--nodes={2 * nodes + 1}",
         "--gpus-per-node=8": f"--gpus-per-node={gpus_per_node}",
-        "--replicas 16 --min-replicas 12": "--replicas 2 --min-replicas 1 --spares 1",
+        "--replicas 16 --min-replicas 12": f"--replicas 2 --nodes-per-replica {nodes} --min-replicas 1 --spares 1",
         "runs/8b": "run",
         "llama3_8b --seq-len 8192": f"{config} --seq-len 32 --steps {STEPS}",
         "assets/hf/Llama-3.1-8B": str(ASSETS),
@@ -58,6 +58,7 @@ def train_through_faults(job):
     assert job.until(Kind.RUN_ENDED, count=2).data["code"] == 143
 
     assert len(job.events(Kind.RANKS_STARTED)) == 6, "a healthy replica was restarted"
+    assert {event.data["ranks"] for event in job.events(Kind.RANKS_STARTED)} == {2}
     assert "AssertionError" not in job.logs()
 
 

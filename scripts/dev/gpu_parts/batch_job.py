@@ -19,7 +19,8 @@ CONFIG = "gpu_parts.programs.titan_configs:judged"
 TASK_PROLOG = '#!/bin/sh\necho "export NCCL_HOSTID=$SLURMD_NODENAME"\n'
 """NCCL refuses two ranks on one GPU, unless it takes them for different nodes."""
 TOLERANCE = 1e-4
-"""The reference trains on a CPU, whose float32 kernels round differently. An update moves a weight by up to 2e-3."""
+"""A GPU's fused AdamW rounds the weight decay differently from the reference, by about 1e-7 in each step. DiLoCo's
+outer momentum multiplies that. An update moves a weight by up to 2e-3."""
 
 
 def slurm_root() -> Path:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from gpu_parts.common import PARTS, Part, Row, Setup, ensure, passed, require
-from gpu_parts.runs import Run, loop
+from gpu_parts.runs import Record, Run, loop
 from gpu_parts.sizes import SIZES
 
 from slurm_ft.core.events import Kind
@@ -52,10 +52,11 @@ def train_through_faults(trial: Trial, setup: Setup) -> Iterator[Row]:
     with Run(setup.folder) as run:
         program = loop(f"{trial.way} {trial.parallelism} tiny --global-batch {trial.global_batch}")
         run.with_slurm_ft(f"--replicas {trial.replicas} --nodes-per-replica {trial.nodes}", program)
+        judge = Judge(trial.global_batch)
         wait_until_all_train(run, trial, "the start")
         for number, kind in enumerate(trial.faults, 1):
             details = recover(run, trial, kind, replica=number % trial.replicas, rank=number % trial.nodes)
-            yield passed(f"{details}; {judge(run, trial)}", f"{number}, {kind}")
+            yield passed(f"{details}; {judge.verdict(run.records('step'))}", f"{number}, {kind}")
         run.call("slurm-ft", "stop", "run")
         code = run.exit_code()
         ensure(code == STOPPED, f"a stop ended the run with {code}")
@@ -96,18 +97,24 @@ def recover(run: Run, trial: Trial, kind: str, replica: int, rank: int) -> str:
     return ", ".join(details)
 
 
-def judge(run: Run, trial: Trial) -> str:
-    """Compares the weights that any rank has recorded so far with those of one process on a CPU."""
-    from gpu_parts.programs import llama
+class Judge:
+    """Compares the weights that any rank has recorded with those of one process on a CPU."""
 
-    judged = [record for record in run.records("step") if record["fingerprint"] is not None]
-    steps = max(record["step"] for record in judged)
-    expected = llama.plain_fingerprints(SIZES["tiny"], trial.global_batch, steps)
-    errors = [abs(record["fingerprint"] - expected[record["step"] - 1]) for record in judged]
-    for record, error in zip(judged, errors, strict=True):
-        who = f"replica {record['replica']}, attempt {record['attempt']}"
-        ensure(error <= TOLERANCE, f"the weights of {who} are off by {error:.1e} after step {record['step']}")
-    return f"{steps} steps are within {max(errors):.0e} of plain PyTorch"
+    def __init__(self, global_batch: int) -> None:
+        from gpu_parts.programs import llama
+
+        self._training = llama.plain_fingerprints(SIZES["tiny"], global_batch)
+        self._expected: list[float] = []
+
+    def verdict(self, steps: list[Record]) -> str:
+        judged = [record for record in steps if record["fingerprint"] is not None]
+        last = max(record["step"] for record in judged)
+        self._expected += itertools.islice(self._training, last - len(self._expected))
+        errors = [abs(record["fingerprint"] - self._expected[record["step"] - 1]) for record in judged]
+        for record, error in zip(judged, errors, strict=True):
+            who = f"replica {record['replica']}, attempt {record['attempt']}"
+            ensure(error <= TOLERANCE, f"the weights of {who} are off by {error:.1e} after step {record['step']}")
+        return f"{last} steps are within {max(errors):.0e} of plain PyTorch"
 
 
 PARTS.update(

@@ -47,6 +47,13 @@ def test_memory_that_the_runtime_takes_is_no_leak(tmp_path: Path) -> None:
     assert rows(completed.stdout)["memory is given back"][0] == "passed", completed.stdout
 
 
+def test_further_run_keeps_the_earlier_rows(tmp_path: Path) -> None:
+    environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm")
+    for name in ("given back", "dma buf"):
+        gpu_check(tmp_path, environ, "--only", name)
+    assert list(rows((tmp_path / "gpu_check.md").read_text())) == ["memory is given back", "memory has a dma buf"]
+
+
 def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
     environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
     completed = gpu_check(tmp_path, environ, "--only", "^memory")

@@ -1,6 +1,6 @@
 """The verdict of scripts/dev/gpu_check on a training, and its end when it is cut off. Both on CPUs."""
 
-import json
+import itertools
 import os
 import signal
 import subprocess
@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from gpu_parts import faults
-from gpu_parts.runs import FOLDER, Run
+from gpu_parts.runs import FOLDER
 from gpu_parts.sizes import SIZES
 
 from slurm_ft.util import procfs
@@ -16,20 +16,21 @@ from tests.gpus.native.gpu_check_script import SCRIPT, rows
 from tests.support.waiting import STARTUP, wait_until
 
 
-@pytest.mark.parametrize("trained_batch", [6, 4])
-def test_judge_notices_a_missing_share_of_the_batch(tmp_path, trained_batch):
+def judge_notices_a_missing_share_of_the_batch():
     from gpu_parts.programs import llama
 
-    trial = faults.TRIALS["kills of ddp"]
-    fingerprint = llama.plain_fingerprints(SIZES["tiny"], trained_batch, 3)[-1]
-    record = {"kind": "step", "replica": 1, "attempt": 2, "step": 3, "fingerprint": fingerprint}
-    with Run(tmp_path / "run") as run:
-        (run.folder / "records.jsonl").write_text(json.dumps(record) + "\n")
-        if trained_batch == trial.global_batch:
-            assert faults.judge(run, trial).startswith("3 steps are within")
-        else:
-            with pytest.raises(AssertionError, match=r"replica 1, attempt 2 are off by .* after step 3"):
-                faults.judge(run, trial)
+    def third_step(global_batch):
+        *_, fingerprint = itertools.islice(llama.plain_fingerprints(SIZES["tiny"], global_batch), 3)
+        return [{"replica": 1, "attempt": 2, "step": 3, "fingerprint": fingerprint}]
+
+    judge = faults.Judge(global_batch=6)
+    assert judge.verdict(third_step(6)).startswith("3 steps are within")
+    with pytest.raises(AssertionError, match=r"replica 1, attempt 2 are off by .* after step 3"):
+        judge.verdict(third_step(4))
+
+
+def test_judge_notices_a_missing_share_of_the_batch(in_fork):
+    in_fork(judge_notices_a_missing_share_of_the_batch)
 
 
 def processes_below(folder):

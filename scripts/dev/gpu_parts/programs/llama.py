@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
+
 import torch
 from gpu_parts.sizes import Size
 from torch import nn
@@ -84,17 +87,15 @@ def fingerprint(model: nn.Module) -> float:
     return float(weights @ direction)
 
 
-def plain_fingerprints(size: Size, global_batch: int, steps: int) -> list[float]:
-    """Trains in float64 in this process, on its CPU. Returns the fingerprint after each step."""
+def plain_fingerprints(size: Size, global_batch: int) -> Iterator[float]:
+    """Trains in float64 in this process, on its CPU. Yields the fingerprint after each step."""
     torch.set_num_threads(1)
     model = build(size, "cpu").double()
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
     data = examples(size)
-    fingerprints = []
-    for step in range(steps):
+    for step in itertools.count():
         model(batch(data, step, global_batch)).backward()
         nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)
         optimizer.step()
         optimizer.zero_grad()
-        fingerprints.append(fingerprint(model))
-    return fingerprints
+        yield fingerprint(model)

@@ -106,12 +106,20 @@ def train_plain(training: Training) -> None:
         training.end_step(step + 1)
 
 
-def train_with_torchft(training: Training) -> None:
-    import torchft
+def in_place_transport(training: Training, group: Any) -> Any:
+    """Returns torchft's fastest transport. It moves a tensor through host memory unless the receiver already has it."""
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
     from torchft.checkpointing.pg_transport import PGTransport
 
+    get_optimizer_state_dict(training.bare, training.optimizer)  # allocates the moments
+    return PGTransport(group, timedelta(seconds=60), DEVICE, lambda: {"user": {"default": training.state()}})
+
+
+def train_with_torchft(training: Training) -> None:
+    import torchft
+
     group = torchft.ProcessGroupNCCL() if IS_GPU else torchft.ProcessGroupGloo()
-    transport = PGTransport(group, timedelta(seconds=60), DEVICE) if training.options.way == "torchft-pg" else None
+    transport = in_place_transport(training, group) if training.options.way == "torchft-pg" else None
     manager = torchft.Manager(
         group,
         training.load,

@@ -18,9 +18,10 @@ from gpu_parts.runs import Run
 CONFIG = "gpu_parts.programs.titan_configs:judged"
 TASK_PROLOG = '#!/bin/sh\necho "export NCCL_HOSTID=$SLURMD_NODENAME"\n'
 """NCCL refuses two ranks on one GPU, unless it takes them for different nodes."""
-TOLERANCE = 1e-4
-"""A GPU's fused AdamW rounds the weight decay differently from the reference, by about 1e-7 in each step. DiLoCo's
-outer momentum multiplies that. An update moves a weight by up to 2e-3."""
+TOLERANCES = {"per-step": 1e-4, "diloco": 1e-3}
+"""A GPU's fused AdamW rounds the weight decay differently from the reference, by about 1e-7 in each step, and AdamW
+magnifies the rounding of a gradient near zero. A wrong update is off by about 2e-3. DiLoCo's outer momentum multiplies
+all three by up to ten."""
 
 
 def slurm_root() -> Path:
@@ -41,7 +42,7 @@ def train(mode: str, setup: Setup) -> Iterator[Row]:
     from tests.processes.train import narrow_llama
 
     sys.path.append(narrow_llama.FOLDER)
-    importlib.import_module("titan_records").TOLERANCE = TOLERANCE
+    importlib.import_module("titan_records").TOLERANCE = TOLERANCES[mode]
     prolog = setup.scratch / "prolog"
     prolog.write_text(TASK_PROLOG)
     prolog.chmod(0o755)
@@ -64,4 +65,4 @@ def train(mode: str, setup: Setup) -> Iterator[Row]:
     yield passed(f"through {faults}, and exported: within {judge.largest_difference:.0e} of plain PyTorch")
 
 
-PARTS.update({f"job: {mode}": Part(partial(train, mode), shares_gpu=True) for mode in ("per-step", "diloco")})
+PARTS.update({f"job: {mode}": Part(partial(train, mode), shares_gpu=True) for mode in TOLERANCES})

@@ -37,17 +37,19 @@ def busy_seconds(profile: Path) -> float:
     return busy / 1e6
 
 
-def compare(setup: Setup, starts: Mapping[str, Callable[[Run], None]], **variables: str) -> Iterator[Row]:
+def compare(setup: Setup, size: str, starts: Mapping[str, Callable[[Run], None]], **variables: str) -> Iterator[Row]:
     means: list[float] = []
 
     def measure(run: Run) -> str:
-        [profiled] = run.until(partial(run.records, "profiled"), "the end of its steps")
-        [timed] = run.records("timed")
+        [timed] = run.until(partial(run.records, "timed"), "the end of its steps")
         seconds = mean(timed["seconds"])
         details = f"{1e3 * seconds:.1f} ms"
         if means:
             details += f", {1e3 * (seconds - means[0]):+.1f} ms or {seconds / means[0] - 1:+.1%}"
         means.append(seconds)
+        if size == "small":
+            return details
+        [profiled] = run.until(partial(run.records, "profiled"), "its profile")
         busy = busy_seconds(run.folder / "profile.json.gz") / profiled["steps"]
         memory = f"{timed['allocated'] / 1e9:.2f} GB allocated, {timed['reserved'] / 1e9:.2f} GB reserved"
         return f"{details}; the GPU works for {1e3 * busy:.1f} ms; {memory}"
@@ -70,7 +72,7 @@ def loop_price(parallelism: str, size: str, setup: Setup) -> Iterator[Row]:
     }
     if parallelism == "ddp":  # plain torchft supports FSDP only through torchtitan
         starts["plain torchft"] = lambda run: run.with_torchft(1, program("torchft-http"))
-    return compare(setup, starts)
+    return compare(setup, size, starts)
 
 
 def titan_price(size: str, setup: Setup) -> Iterator[Row]:
@@ -85,7 +87,7 @@ def titan_price(size: str, setup: Setup) -> Iterator[Row]:
     if size != "small":
         starts["torchtitan with CUDA graphs"] = lambda run: run.with_torchrun(1, stock, GPU_CHECK_GRAPHS="1")
     caches = {"TORCHINDUCTOR_CACHE_DIR": str(setup.scratch), "TRITON_CACHE_DIR": str(setup.scratch)}
-    return compare(setup, starts, GPU_CHECK_SIZE=size, GPU_CHECK_STEPS=str(TIMED_STEPS[size]), **caches)
+    return compare(setup, size, starts, GPU_CHECK_SIZE=size, GPU_CHECK_STEPS=str(TIMED_STEPS[size]), **caches)
 
 
 PARTS["price: titan 1b"] = Part(partial(titan_price, "1b"))

@@ -38,7 +38,9 @@ class Training:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=llama.LEARNING_RATE, fused=True)
         self.data = llama.examples(self.size)
         self._data_on_device = self.data.to(DEVICE)
-        self._stopwatch = records.Stopwatch(options.timed) if options.timed else None
+        self._stopwatch = None
+        if options.timed:
+            self._stopwatch = records.Stopwatch(options.timed, is_rehearsal=options.size == "small")
         records.wait_for_gpu()
         record("built")
 

@@ -56,15 +56,18 @@ def make_ordered_mistake() -> None:
 
 
 class Stopwatch:
-    """Times `steps` steps after a warm-up, and then profiles some more. It adds no wait for the GPU between them."""
+    """Times `steps` steps after a warm-up, and then profiles some more. It adds no wait for the GPU between them.
+
+    A rehearsal takes no profile, because the CUDA rig has no CUPTI.
+    """
 
     WARM_UP = 4
     PROFILED = 2
 
-    def __init__(self, steps: int) -> None:
+    def __init__(self, steps: int, is_rehearsal: bool) -> None:
         self._last_timed = self.WARM_UP + steps
         self._starts: list[float] = []
-        self._profiler = torch.profiler.profile()
+        self._profiler = None if is_rehearsal else torch.profiler.profile()
 
     def begin_step(self) -> None:
         completed = len(self._starts)
@@ -74,6 +77,9 @@ class Stopwatch:
         self._starts.append(time.perf_counter())
         if completed == self._last_timed:
             self._record_times()
+        if self._profiler is None:
+            return
+        if completed == self._last_timed:
             self._profiler.start()
         if completed == last_profiled:
             self._profiler.stop()

@@ -47,10 +47,11 @@ def timed() -> Any:
             upstream.set_field(config, field, value)
     if not size.recomputes:
         setattr(config, upstream.ACTIVATION_CHECKPOINT, None)
-    if size is SIZES["small"]:  # a rehearsal has no compiled kernels
+    is_rehearsal = size is SIZES["small"]
+    if is_rehearsal:  # the CUDA rig has no compiled kernels
         for_cpu(config)
     if "RANK" in os.environ:
-        _time_steps(int(os.environ["GPU_CHECK_STEPS"]))
+        _time_steps(records.Stopwatch(int(os.environ["GPU_CHECK_STEPS"]), is_rehearsal))
         records.wait_for_turn()
     return _fit_torch(config)
 
@@ -63,10 +64,9 @@ def _fit_torch(config: Any) -> Any:
     return config
 
 
-def _time_steps(steps: int) -> None:
+def _time_steps(stopwatch: records.Stopwatch) -> None:
     trainer = Trainer if "SLURM_FT_ATTEMPT" in os.environ else upstream.Trainer
     train_step = trainer.train_step
-    stopwatch = records.Stopwatch(steps)
 
     def timed_step(*args: Any, **kwargs: Any) -> Any:
         stopwatch.begin_step()

@@ -7,6 +7,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+pytest.importorskip("torchft")
+
 from slurm_ft.train.replicas import nccl, streams, watchdog
 from slurm_ft.train.replicas.setup_limit import SetupLimit
 

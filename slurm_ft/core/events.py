@@ -103,6 +103,7 @@ class Kind(StrEnum):
     MEMBER = "member"
     MEMBER_LEFT = "member_left"  # the script has shut its Managers down, and still runs
     WEIGHTS_SAVED = "weights_saved"  # a rank has succeeded, and had saved weights after its last commit
+    LOOP = "loop"  # a loop over `optimizer.steps` has begun, or the script has left it early
     BATCHES = "batches"
     DATA_MODE = "data_mode"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure

@@ -35,7 +35,8 @@ def is_finishing(replica: Replica, state: RunState) -> bool:
     """Returns whether peers of the replica's ranks have succeeded, so that no more training steps can follow."""
     if replica.state not in RANKS_RUN:
         return False
-    return bool(replica.done_ranks) or state.training_is_finished
+    peers_wait_at_exit = any(other.has_left_loop for other in state.replicas)  # to write the final model
+    return bool(replica.done_ranks) or state.training_is_finished or peers_wait_at_exit
 
 
 def _with_exited(state: RunState, idle: list[Replica], wall: float) -> RunState:

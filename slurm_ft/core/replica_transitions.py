@@ -114,6 +114,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         healed_steps=0,
         has_left=False,
         has_saved_weights=False,
+        has_left_loop=False,
         repeated_steps=0,
         earlier_error=replica.script_error,
         loaded=None,
@@ -494,6 +495,7 @@ _ATTEMPT_EVENTS = frozenset(
         Kind.MEMORY_SHORT,
         Kind.MEMORY_RELEASED,
         Kind.WEIGHTS_SAVED,
+        Kind.LOOP,
     }
 )
 _JOB_STEP_EVENTS = frozenset(

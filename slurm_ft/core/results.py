@@ -3,7 +3,8 @@
 Any one of these is a result:
 
 - A final model that the ranks have reported.
-- A replica 0 that has finished with the final weights, because scripts write their files there.
+- A replica 0 that has finished with the final weights, because scripts write their files there. A script that loops
+  over `optimizer.steps` need not write any, so there it is no result.
 - A finished replica that has saved weights after its last commit (train/runtime/monitors/final_weights.py).
 - In a mesh, what a replica returns to the client, which then decides its own exit code.
 
@@ -17,6 +18,10 @@ from slurm_ft.core.state import Replica, RunState, State
 NO_RESULT = (
     "replica 0 has not finished with the final weights, and no replica was seen to save them; submit the run again to "
     "finish it from its last checkpoint, if any, and call saved(final=True) if another replica writes the result"
+)
+NO_FINAL_MODEL = (
+    "the loop over optimizer.steps() has left no final model; call optimizer.save(final=True) in all ranks before a "
+    "`break` or `return`, and submit the run again to finish it from its last checkpoint, if any"
 )
 
 
@@ -57,7 +62,9 @@ def is_overruled(replica: Replica, state: RunState) -> bool:
 
 def exists(state: RunState) -> bool:
     """Returns whether the training has one of the first three results."""
-    if state.writes.final_writer or _first_has_final_weights(state):
+    if state.writes.final_writer:
+        return True
+    if not state.uses_steps and _first_has_final_weights(state):
         return True
     return any(replica.has_finished and replica.has_saved_weights for replica in state.replicas)
 
@@ -83,7 +90,28 @@ def why_missing(state: RunState) -> str | None:
         return None
     if why := _why_first_has_failed(state):
         return why
-    return None if exists(state) else NO_RESULT
+    if why := _why_loops_have_parted(state):
+        return why
+    if exists(state):
+        return None
+    return NO_FINAL_MODEL if state.uses_steps else NO_RESULT
+
+
+def _why_loops_have_parted(state: RunState) -> str | None:
+    """Describes a replica that has ended the training by a decision of its own, if no peer has completed the loop."""
+    finished = [replica for replica in state.replicas if replica.has_finished]
+    if not all(replica.has_left_loop for replica in finished):
+        return None
+    furthest = max(state.replicas, key=lambda replica: replica.sync_steps)
+    for replica in finished:
+        has_trained_to_its_end = replica.committed is not None and not has_loaded_final_model(replica, state)
+        is_early = replica.sync_steps + 1 < furthest.sync_steps  # the last step may commit in only some replicas
+        if has_trained_to_its_end and is_early:
+            return (
+                f"replica {replica.id} left its loop at step {replica.sync_steps}, while replica {furthest.id} trained "
+                f"to step {furthest.sync_steps}; `break` on a value that is equal in all replicas, unlike a rank's loss"
+            )
+    return None
 
 
 def _why_last_write_is_missing(state: RunState) -> str | None:

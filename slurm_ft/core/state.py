@@ -225,6 +225,7 @@ class Replica:
         serving_ranks: Those that have finished the training of a mesh, and still answer its calls.
         tested_failure: The number of the last failure after which its nodes were tested in pairs.
         has_saved_weights: Whether a rank of this attempt has succeeded, and had saved weights after its last commit.
+        has_left_loop: Whether this attempt's script has left `optimizer.steps` early, without a final save of its own.
         repeated_steps: How many of its peers' last sync steps this attempt was allowed to train again.
         earlier_error: The error of the earlier attempt that had trained furthest before its program failed.
         has_health_check: Whether its agents run a health check before each restart.
@@ -280,6 +281,7 @@ class Replica:
     serving_ranks: frozenset[int] = frozenset()
     tested_failure: int = 0
     has_saved_weights: bool = False
+    has_left_loop: bool = False
     repeated_steps: int = 0
     earlier_error: ScriptError | None = None
     has_health_check: bool = False
@@ -527,6 +529,7 @@ class RunState:
         saved_state: The last checkpoint that a torchft replica has completed in this job.
         final_model: What a late replica 0 can load in place of the last sync steps.
         min_replica_size: The fewest replicas with which the script's Manager commits.
+        uses_steps: The script loops over `optimizer.steps`, and so may have no code that saves its model.
         returns_results: A replica has returned from the training of a mesh, whose client gets its result.
     """
 
@@ -576,6 +579,7 @@ class RunState:
     is_requeued: bool = False
     min_replica_size: int = 1
     returns_results: bool = False
+    uses_steps: bool = False
     last_departure: float = 0.0
 
     def required_replicas(self, min_replicas: int) -> int:

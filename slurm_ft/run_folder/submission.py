@@ -47,13 +47,15 @@ class Submission:
 class Success:
     """What the submission `id`, which has ended with exit code 0, was made from, and the IDs of those `since`.
 
-    `files` are those of train/world/results.py, or None if they were not pinned.
+    `files` are those of train/world/results.py, or None if they were not pinned. `t` is the Unix time at which the
+    next submission began, so a later checkpoint is no part of this result. It is 0 in an earlier release.
     """
 
     command: str
     files: dict[str, Any] | None
     since: list[str]
     id: str = ""
+    t: float = 0.0
 
 
 def begin_submission(
@@ -80,7 +82,7 @@ def begin_submission(
         success = previous.success
         if succeeded_with is not None:
             files = succeeded_with if previous.pins_files else None
-            success = Success(previous.command, files, since=[], id=previous.id)
+            success = Success(previous.command, files, since=[], id=previous.id, t=time.time())
         if success is not None:
             current = replace(current, success=replace(success, since=[*success.since, current.id]))
         is_same_command = spec is not None and spec.replica.pin_files and previous.command == _digest_command(spec)

@@ -70,7 +70,7 @@ class Member(_RankReport, rank_packets.Member):
 class Logged(_RankReport):
     """A rank's packet that only becomes an event of the same kind. rank_packets.py has its fields."""
 
-    type: Literal["batches", "data_mode", "member_left", "note", "transfer", "weights_saved"]
+    type: Literal["batches", "data_mode", "loop", "member_left", "note", "transfer", "weights_saved"]
 
 
 class Quorum(_RankReport, rank_packets.Quorum):

@@ -198,6 +198,12 @@ class DataMode(_Packet):
 # --- torchft ----------------------------------------------------------------------------------------------------------
 
 
+class Loop(_Packet):
+    """A loop over `optimizer.steps` has begun, or the script `has_left` it early, and has succeeded."""
+
+    has_left: bool
+
+
 class Member(_Packet):
     """A rank has created a torchft Manager with the replica ID `id`."""
 
@@ -260,6 +266,7 @@ class FinalSaveCall(TypedDict):
     step: int
     is_first: bool
     silent: list[str]  # the torchft IDs whose heartbeats have stopped
+    is_implied: NotRequired[bool]  # the script has only left its loop, and has not asked for this save
 
 
 class SyncError(TypedDict):
@@ -373,6 +380,7 @@ FORWARDED: dict[str, type[_Packet]] = {
     "batch_digest": BatchDigest,
     "batches": Batches,
     "data_mode": DataMode,
+    "loop": Loop,
     "member": Member,
     "member_left": _Packet,
     "note": Note,
@@ -455,6 +463,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["batch_digest"], **fields: Unpack[BatchDigest]) -> None: ...
     @overload
     def __call__(self, kind: Literal["data_mode"], **fields: Unpack[DataMode]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["loop"], **fields: Unpack[Loop]) -> None: ...
     @overload
     def __call__(self, kind: Literal["member"], **fields: Unpack[Member]) -> None: ...
     @overload

@@ -70,6 +70,8 @@ class FinalSaves:
 
     def turn(self, number: int, request: FinalSave, now: float) -> Turn:
         """Handles a replica's call of the final save, and tells it whether to write, wait, leave or fail."""
+        if request.get("is_implied") and self._state.stop:  # the script may have left its loop because of the stop
+            return "leave"
         self._supervisor.flush_all_commits()
         call = Call(self._state.replicas[number], request, self._state, self._stalled(), self._member_of)
         self._election.note_call(call)

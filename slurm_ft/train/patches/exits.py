@@ -32,6 +32,15 @@ def before_direct_exit(callback: Callable[[], None]) -> None:
         watch(name)
 
 
+def before_sys_exit(callback: Callable[[object], None]) -> None:
+    """Passes the argument of each call of `sys.exit` to `callback`."""
+
+    @wrap("sys_exit", sys, "exit")
+    def exit(original: Any, code: object = None, /) -> None:
+        callback(code)
+        original(code)
+
+
 def before_excepthook(callback: Callable[[BaseException], None]) -> None:
     """Passes an uncaught exception to `callback`, before it is printed."""
 

@@ -113,6 +113,11 @@ PATCHES = {
         reason="Notices a successful end without a return. Only behind a wrapper or with a preset.",
         without="such an end counts as a failure",
     ),
+    "sys_exit": _python(
+        target="sys.exit",
+        reason="Notices a failure after `optimizer.steps` has begun. Only without slurm-ft, or with `--no-hooks`.",
+        without="a script that fails in its loop would write a final model",
+    ),
     "excepthook": _python(
         target="sys.excepthook",
         reason="Reports an uncaught exception to the agent, and starts a just-in-time checkpoint.",

@@ -148,6 +148,11 @@ def is_flat_parameter(parameter: Any) -> bool:
     return bool(getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False))
 
 
+def original_shapes(parameter: Any) -> list[tuple[int, ...]]:
+    """Returns the shape of a parameter, or those of the parameters that FSDP1 has flattened into it."""
+    return [tuple(shape) for shape in getattr(parameter, "_shapes", None) or [parameter.shape]]
+
+
 def fsdp1_replica_groups(model: Any) -> dict[int, Any]:
     """Returns the process group that replicates a parameter, by its ID, under FSDP1's hybrid or no sharding."""
     groups: dict[int, Any] = {}

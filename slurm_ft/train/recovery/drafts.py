@@ -18,11 +18,19 @@ import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.train.recovery.write_progress import watched
 from slurm_ft.util import durable, lookup, secrets
-from slurm_ft.util.coherence import clock_offset, current_stat, refreshed
+from slurm_ft.util.coherence import clock_offset, current_stat, refresh_directory, refreshed
+
+
+class PeerProgress(NamedTuple):
+    """Whether a write of `optimizer.save` is complete, and the bytes of its shards."""
+
+    is_complete: bool
+    size: int
 
 
 class Draft:
@@ -54,6 +62,17 @@ class Draft:
                 if is_later and step >= self._step:
                     return True
         return False
+
+    def peer_progress(self) -> PeerProgress:
+        """Returns how far other writes of this training step to the same folder have come."""
+        with contextlib.suppress(OSError):
+            refresh_directory(self.path.parent)
+            paths = [path for path, step, _ in self._entries() if step == self._step]
+            shards = [path for path in paths if path.name.startswith("__")]
+            # A write makes its hidden directory before its shards, and removes it once it has published them.
+            is_complete = bool(shards) and len(shards) == len(paths)
+            return PeerProgress(is_complete, sum(current_stat(path).st_size for path in shards))
+        return PeerProgress(is_complete=False, size=0)
 
     def revoke_earlier(self) -> list[Path]:
         """Keeps earlier writes from publishing. Returns their shards, which the present checkpoint may still need."""

@@ -28,9 +28,14 @@ CONTROLLER_TIMEOUT = 120.0
 """Seconds without a reply after which the first replica writes anyway. A head failover takes less."""
 
 
+def can_ask_controller() -> bool:
+    """Returns whether there is a controller that knows all replicas."""
+    return progress.has_controller() and env.MAJORITY in os.environ
+
+
 def has_handover() -> bool:
     """Returns whether there are several replicas, and a controller that knows them all."""
-    return progress.has_controller() and env.MAJORITY in os.environ and RankInfo.from_environ().replicas > 1
+    return can_ask_controller() and RankInfo.from_environ().replicas > 1
 
 
 def wait_for_turn(
@@ -53,8 +58,7 @@ def wait_for_turn(
             a controller.
     """
     if has_handover():
-        is_first = ahead is not None and not survivors.not_lost(ahead)
-        return _wait_for_controller(id, step, member, awaited, is_first)
+        return wait_for_controller(id, step, member, ahead, awaited)
     assert ahead is not None
     assert is_written is not None
     return _wait_for_peers(member, ahead, is_written)
@@ -64,7 +68,7 @@ def _wait_for_peers(member: str, ahead: Sequence[str], is_written: Callable[[], 
     """Returns True once all replicas `ahead` are lost or silent, or False once one of them has written the model."""
     while True:
         ahead = survivors.not_lost(ahead)
-        is_next = not ahead or set(ahead) <= set(_silent_peers(member))
+        is_next = not ahead or set(ahead) <= set(silent_peers(member))
         if is_written():  # checked last, because a writer exits when it is done
             return False
         if is_next:
@@ -72,12 +76,15 @@ def _wait_for_peers(member: str, ahead: Sequence[str], is_written: Callable[[], 
         time.sleep(POLL_INTERVAL)
 
 
-def _wait_for_controller(id: str, step: int, member: str, awaited: str, is_first: bool) -> bool:
+def wait_for_controller(
+    id: str, step: int, member: str, ahead: Sequence[str] | None, awaited: str, is_implied: bool = False
+) -> bool:
     """Returns True once the controller gives this replica the `awaited` turn, or False once it lets it leave.
 
     Only the first replica gives up on a silent controller, and takes its turn. The others cannot know whether that has
     succeeded, and their agents end them if no controller returns.
     """
+    is_first = ahead is not None and not survivors.not_lost(ahead)
     replies: queue.SimpleQueue[Mapping[str, Any]] = queue.SimpleQueue()
     progress.COMMANDS["final_turn"] = replies.put
     timeout = CONTROLLER_TIMEOUT if is_first else math.inf
@@ -86,9 +93,9 @@ def _wait_for_controller(id: str, step: int, member: str, awaited: str, is_first
     silent: list[str] = []
     while time.monotonic() - began < timeout:
         if time.monotonic() - checked_at > STATUS_INTERVAL:
-            silent = _silent_peers(member)
+            silent = silent_peers(member)
             checked_at = time.monotonic()
-        progress.send("final_save", id=id, step=step, is_first=is_first, silent=silent)
+        progress.send("final_save", id=id, step=step, is_first=is_first, silent=silent, is_implied=is_implied)
         for reply in _until_quiet(replies):
             if reply["id"] == id and reply["turn"] in (awaited, "leave"):
                 return bool(reply["turn"] == awaited)
@@ -105,7 +112,7 @@ def _until_quiet(replies: queue.SimpleQueue[Mapping[str, Any]]) -> Iterator[Mapp
             return
 
 
-def _silent_peers(member: str) -> list[str]:
+def silent_peers(member: str) -> list[str]:
     """Returns the replicas whose heartbeats have stopped, unless the script has shut all its Managers down."""
     status = lighthouse.current_status()
     if status.heartbeats.get(member, math.inf) > lighthouse.MAX_HEARTBEAT_AGE:

@@ -14,8 +14,9 @@ import contextlib
 import inspect
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
+from concurrent.futures import wait as wait_for_futures
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -67,6 +68,7 @@ PUBLIC_STATE = ("heals", "syncs", "committed", "link_failed", "required_members"
 """The fields of a SyncState that live in plain attributes of its Manager, which a script or a subclass may set."""
 QUORUM_INTERVALS = 4
 """A rank waits for a quorum for at least this many sync intervals."""
+COPY_POLL_INTERVAL = 0.1
 
 
 class TornStateError(RuntimeError):
@@ -109,6 +111,7 @@ class Manager(ManagerBase):
         computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
         catching_up: Whether this replica started while its peers trained, and does not have their state yet.
         interval: The DiLoCo or LocalSGD that uses this Manager, if any.
+        tensors_to_copy: Returns the tensors of which a joining peer may request a copy.
         contributes: False while this replica has no finite work of its own for the average.
         checks_gradients: Whether a step is rejected if a replica has passed NaN or infinity to `allreduce`. Clear it in
             all replicas if the loop handles that itself.
@@ -144,6 +147,7 @@ class Manager(ManagerBase):
         if not automatic.has_hooks():
             watch_own_manager()
             rendezvous.serve()
+        self.tensors_to_copy: Callable[[], dict[str, torch.Tensor]] = dict
         self._aborted_groups: list[object] = []
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
@@ -362,6 +366,20 @@ class Manager(ManagerBase):
         """Returns the summary that a training peer has last offered, or None."""
         return self._catch_up.peer_summary()
 
+    def peer_copy(self, size: int) -> dict[str, torch.Tensor] | None:
+        """Returns a training peer's `tensors_to_copy`, which have about `size` bytes, or None. Call it in all ranks."""
+        return self._catch_up.peer_copy(size)
+
+    def serve_copies_until_quorum(self) -> None:
+        """Waits for the requested quorum. That may need a joining peer, which itself waits for `peer_copy`."""
+        with self._timer.waiting():
+            while wait_for_futures([self._view.quorum_future], COPY_POLL_INTERVAL).not_done:
+                self._catch_up.copy_early()
+
+    def peers_have_gone_on(self) -> bool:
+        """Returns whether a peer has begun the next sync step, or that cannot be known."""
+        return self._catch_up.peers_have_gone_on(self.current_step())
+
     def peer_step(self) -> int | None:
         """Returns the sync step of the training that this replica is joining, or None. Call it in all ranks."""
         if not self.joining:
@@ -385,6 +403,7 @@ class Manager(ManagerBase):
         if self._view.ranks_per_replica > 1:
             self._view.client.donor_store = self._view.store
         self.interval = interval
+        self.tensors_to_copy = interval.tensors_to_copy
         self.computes_before_quorum = True
         protection.update(local_steps=True)
         self._guard = IntervalGuard(interval)

@@ -20,3 +20,21 @@ def test_replica_0_needs_the_final_weights(first, peer_committed, exists):
     peer = Replica(1, ("b",), state=State.DONE, committed=peer_committed)
     state = RunState(replicas=(Replica(0, ("a",), state=State.DONE, **first), peer), uses_torchft=True)
     assert results.exists(state) == exists
+
+
+@pytest.mark.parametrize(("has_saved_weights", "why"), [(False, results.NO_FINAL_MODEL), (True, None)])
+def test_a_finished_replica_0_is_no_result_of_a_loop_over_steps(has_saved_weights, why):
+    first = Replica(0, ("a",), state=State.DONE, committed=99, has_saved_weights=has_saved_weights)
+    assert results.why_missing(RunState(replicas=(first,), uses_torchft=True, uses_steps=True)) == why
+
+
+@pytest.mark.parametrize(
+    ("committed", "peer_has_left_loop", "fails"),
+    [(99, True, False), (98, True, False), (49, True, True), (49, False, False), (None, True, False)],
+)
+def test_replicas_must_leave_the_loop_together_unless_one_completes_it(committed, peer_has_left_loop, fails):
+    first = Replica(0, ("a",), state=State.DONE, committed=committed, has_left_loop=True)
+    peer = Replica(1, ("b",), state=State.DONE, committed=99, has_left_loop=peer_has_left_loop, has_saved_weights=True)
+    why = results.why_missing(RunState(replicas=(first, peer), uses_torchft=True, uses_steps=True))
+    assert (why or "").startswith("replica 0 left its loop at step 50, while replica 1 trained to step 100") == fails
+    assert (why is not None) == fails

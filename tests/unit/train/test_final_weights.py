@@ -34,15 +34,29 @@ def in_background(action):
     return run
 
 
-def writes_shard():
-    observer.before_write.emit("out/__0_0.distcp", 0)
+def saves_safetensors(tensors):
+    def save():
+        pytest.importorskip("safetensors.torch").save_file(tensors, "out.safetensors")
+        observer.after_save.emit("out.safetensors", None)
+
+    return save
 
 
-def writes_metadata():
+def starts_metadata():
     observer.before_write.emit("out/.metadata.tmp", 0)
 
 
+def saves_checkpoint(tensors):
+    def save():
+        pytest.importorskip("torch.distributed.checkpoint").save(tensors, checkpoint_id="out", no_dist=True)
+        starts_metadata()
+
+    return save
+
+
 WEIGHTS = saves(MODEL.state_dict())
+CHECKPOINT = saves_checkpoint(MODEL.state_dict())
+PREDICTIONS = {"predictions": torch.ones(100, 8)}
 
 
 @pytest.mark.parametrize(
@@ -51,20 +65,24 @@ WEIGHTS = saves(MODEL.state_dict())
         pytest.param([commit, WEIGHTS], True, id="weights"),
         pytest.param([commit, WEIGHTS, saves({"loss": 0.1})], True, id="weights and then metrics"),
         pytest.param([commit, saves({"model": MODEL, "optimizer": OPTIMIZERS[0].state_dict()})], True, id="state"),
-        pytest.param([commit, saves(None)], True, id="safetensors"),
-        pytest.param([commit, writes_shard, writes_metadata], True, id="distributed checkpoint"),
-        pytest.param([commit, writes_shard], False, id="failed distributed checkpoint"),
+        pytest.param([commit, saves_safetensors(MODEL.state_dict())], True, id="safetensors"),
+        pytest.param([commit, saves_safetensors(PREDICTIONS)], False, id="predictions in safetensors"),
+        pytest.param([commit, CHECKPOINT], True, id="distributed checkpoint"),
+        pytest.param([commit, saves_checkpoint(PREDICTIONS)], False, id="predictions in a distributed checkpoint"),
+        pytest.param([commit, starts_metadata], False, id="failed distributed checkpoint"),
         pytest.param([commit, WEIGHTS, commit], False, id="before the last commit"),
         pytest.param([WEIGHTS], False, id="without a commit"),
         pytest.param([commit, saves({"loss": torch.ones(3)}, "model.pt")], False, id="metrics"),
-        pytest.param([commit, saves({"predictions": torch.ones(100, 8)})], False, id="predictions"),
+        pytest.param([commit, saves(PREDICTIONS)], False, id="predictions"),
         pytest.param([commit, saves({"optimizer": OPTIMIZERS[0].state_dict(), "step": 9})], False, id="no model"),
         pytest.param([commit, saves(OPTIMIZERS[0].state_dict())], False, id="optimizer"),
         pytest.param([commit, saves(MODEL.state_dict(), io.BytesIO())], False, id="buffer"),
-        pytest.param([commit, in_background(WEIGHTS), in_background(writes_metadata)], False, id="earlier step"),
+        pytest.param([commit, in_background(WEIGHTS), in_background(CHECKPOINT)], False, id="earlier step"),
     ],
 )
-def test_report(monkeypatch, actions, is_reported):
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_report(monkeypatch, tmp_path, actions, is_reported):
+    monkeypatch.chdir(tmp_path)
     events = (progress, "step_committed"), (ending, "succeeded"), (observer, "after_save"), (observer, "before_write")
     for module, name in events:
         monkeypatch.setattr(module, name, Publisher())

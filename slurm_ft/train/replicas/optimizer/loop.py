@@ -20,9 +20,10 @@ from slurm_ft.train.patches.torch_internals import fsdp_meshes, has_shards
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.on_save import on_save_by_default
 from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
+from slurm_ft.train.replicas.optimizer import early_end, old_results
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
+from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
-from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.rng import seed_all
 from slurm_ft.util import lookup
@@ -41,6 +42,10 @@ class Optimizer(Protocol):
     sync: Step
 
     def save(self, *, blocking: bool = True, final: bool = False) -> str: ...
+
+    def save_after_early_end(self) -> None: ...
+
+    def has_loaded_own_checkpoint(self) -> bool: ...
 
     def load(self, path: str) -> None: ...
 
@@ -69,6 +74,7 @@ class Loop:
         self._rank = rank
         if seed is not None and rank is None:
             self._rank = _data_parallel_rank(optimizer.sync.state.model)
+        self._last_save: last_save.LastSave | None = None
         self._idle_iterations = 0  # in a row, without a vote
         self._bad_batches = 0  # at the current step
 
@@ -78,8 +84,9 @@ class Loop:
         has_chosen = loaded_step > 0 and last_save.offered_step is not None
         found = last_save.last_save()
         # Rank 0 decides, because a peer may complete another checkpoint meanwhile.
-        last = collectives.replica().broadcast(lambda: None if has_chosen else found)
-        if last is None or last.step <= loaded_step:
+        last, has_chosen = collectives.replica().broadcast(lambda: (found, has_chosen))
+        self._last_save = last
+        if last is None or has_chosen or last.step <= loaded_step:
             return
         is_loadable = "://" in last.path or lookup.is_file(Path(last.path, ".metadata"))
         if is_loadable:
@@ -98,8 +105,13 @@ class Loop:
         if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone
             optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
+        self._refuse_old_result()
         if sync.state.ended_total != self._total:  # the user has extended the training
             sync.state.ended_total = None
+        if collectives.replica().rank == 0:
+            progress.send("loop", has_left=False)
+        sync.complete_preview()
+        early_end.watch(sync, self._optimizer.save_after_early_end)
         while (step := sync.current_step()) < self._total:
             if sync.state.ended_total == self._total:  # it has loaded the final model of a loop with a `break`
                 warn("ended_early", f"the training has already ended at step {step}; to train on, change its total")
@@ -116,6 +128,23 @@ class Loop:
 
             self._end_iteration(step, votes)
         self._optimizer.save(final=True)
+
+    def _refuse_old_result(self) -> None:
+        """Ends the run if there is nothing to train, and the loaded model would pass for the result of this script."""
+        sync = self._optimizer.sync
+        step = sync.manager.current_step()
+        has_steps_left = step < self._total and sync.state.ended_total != self._total
+        if has_steps_left or not step:
+            return
+        if self._last_save is not None:
+            assert self._run is not None
+            old_results.refuse_changed_run(self._run, self._last_save)
+            return
+        # A script's own checkpoint may be of the last step, if the job has ended before its final model.
+        is_final_model = sync.state.ended_total is not None
+        is_model_of_other_training = is_final_model and not self._optimizer.has_loaded_own_checkpoint()
+        if step > self._total or is_model_of_other_training:
+            old_results.refuse_loaded_model(step, self._total)
 
     def _end_iteration(self, step: int, votes_before: int) -> None:
         """Counts and reports the iteration that began at `step`. Raises UsageError if the loop makes no steps."""
@@ -138,7 +167,7 @@ class Loop:
             self._bad_batches += 1
         if self._run is not None:
             _trained_runs.add(self._run)
-        report(step=next_step, total_steps=self._total)
+        progress.report(step=next_step, total_steps=self._total)
 
 
 def _data_parallel_rank(model: torch.nn.Module) -> int:

@@ -34,6 +34,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer import early_end, old_results
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
 from slurm_ft.train.replicas.optimizer.loop import Loop
@@ -101,6 +102,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync.script_restores_data = restores_data
         self._graph_guard = GraphGuard()
         self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
+        self._loaded = ""  # the path of the last `load`
+        self._has_written_final = False
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
@@ -146,8 +149,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
         Between two iterations, the loop reports the step and writes the checkpoints that are due: every 30 minutes and
         at a stop, of which it keeps two. A script's own `on_save` replaces that. After the last step, it writes the
-        final model. After a `break`, call `save(final=True)` yourself. A run that resumes from its final model trains
-        on only if `total` has changed.
+        final model. After a `break` or `return`, it does so when the script exits with code 0. A finished run trains on
+        only if `total` is higher. With nothing to train, a changed script or another training's model ends the run.
 
         Args:
             total: The step at which the training ends.
@@ -257,12 +260,12 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         checkpoints.
 
         Raises:
-            UsageError: This replica has restarted, and has its peers' step but not their weights yet.
+            UsageError: This replica has restarted, and has its peers' step but not their optimizer state yet.
         """
         preview = self.sync.active_preview()
         if preview is not None and preview.shown:
             raise UsageError(
-                f"this restarted replica does not have the weights of step {preview.step} yet: write checkpoints "
+                f"this restarted replica does not have the state of step {preview.step} yet: write checkpoints "
                 "after optimizer.step() has returned True, or use optimizer.save()"
             )
         loop = self.sync.state.loop_state() | {"torchft": self.manager.state_dict()}
@@ -297,26 +300,47 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def save(self, path: str | os.PathLike[str] | None = None, *, blocking: bool = True, final: bool = False) -> str:
         """Writes a checkpoint with torch.distributed.checkpoint.
 
-        Call it in all ranks, between two training steps. Only one replica writes, since all are equal. A state with NaN
-        or infinity is not written, and is reported as a failed checkpoint.
+        Call it in all ranks, between two training steps. Only one replica writes, since all are equal. With `blocking`,
+        the others wait, and take over if it is lost. A state with NaN or infinity is not written, and is reported as a
+        failed checkpoint.
 
         Args:
             path: The checkpoint's directory or URL. Defaults to `final` or `step-<step>` in the folder of `steps`.
             blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
-            final: Whether the checkpoint is the final result of the training. With `blocking`, all replicas then wait
-                until the write has ended, and another one takes over if the writer is lost or fails. If replica 0
-                has missed the last steps, it returns with the state that its peers have written.
+            final: Whether the checkpoint is the final result of the training. With `blocking`, another replica then
+                also takes over if the write fails. If replica 0 has missed the last steps, it returns with the state
+                that its peers have written.
 
         Returns:
             The absolute path of the checkpoint.
         """
         self.sync.state.roll_back(final=False)
+        if final:
+            early_end.forget()
         if path is None:
-            name = "final" if final else f"step-{self.current_step()}"
-            path = f"{self._folder}/{name}"
+            path = self._final_path() if final else f"{self._folder}/step-{self.current_step()}"
         folder = absolute(os.fspath(path))
         Save(self.sync, self._checkpoints, folder, blocking, final).run()
         return folder
+
+    def save_after_early_end(self) -> None:
+        """Writes the final model of a loop that the script has left. It is not for scripts."""
+        self.sync.state.roll_back(final=False)
+        Save(self.sync, self._checkpoints, self._final_path(), blocking=True, final=True, is_implied=True).run()
+
+    def has_loaded_own_checkpoint(self) -> bool:
+        """Returns whether `load` has read from the folder of `steps`. It is not for scripts."""
+        return self._loaded.startswith(f"{absolute(self._folder)}/")
+
+    def _final_path(self) -> str:
+        """Returns the default path of the final model. Without a run folder, an earlier training may have used it."""
+        path = absolute(f"{self._folder}/final")
+        is_first = not self._has_written_final
+        self._has_written_final = True
+        is_same_model = self._loaded == path and not self.manager.syncs
+        if is_first and not is_same_model and RankInfo.from_environ().run is None:
+            old_results.set_aside_model(path)
+        return path
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
@@ -328,6 +352,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self._undo_preview()
         debug(f"loading {path}, which the script has chosen; a peer that is ahead replaces it")
         self._checkpoints.load(os.fspath(path))
+        self._loaded = absolute(os.fspath(path))
         self._after_load()
 
 

@@ -2,7 +2,8 @@
 
 All replicas call `save` with equal states. Usually the first up-to-date member of the last quorum writes. A blocking
 final save has a *handover* instead: all replicas wait, and the controller gives the turn to another replica if the
-writer is lost or fails (../final_save.py). checkpoints.py has the write itself.
+writer is lost or fails (../final_save.py). In a script's other blocking saves, the replicas stand by without the
+controller (standby.py). checkpoints.py has the write itself.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
+from pathlib import Path
 
 from torch.distributed.checkpoint import CheckpointException
 
@@ -18,6 +20,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery.last_save import holds_later_step
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import final_save, survivors
+from slurm_ft.train.replicas.optimizer import standby
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.step import Step
 from slurm_ft.train.runtime import managers
@@ -30,9 +33,22 @@ _final_saves = Counter[int]()
 
 
 class Save:
-    """One call of `ReplicatedOptimizer.save`. All ranks of the replica run it together."""
+    """One call of `ReplicatedOptimizer.save`. All ranks of the replica run it together.
 
-    def __init__(self, sync: Step, checkpoints: OptimizerCheckpoints, folder: str, blocking: bool, final: bool) -> None:
+    A final save `is_implied` if the script has only left its loop. It may have done so to end a job that is being
+    stopped, so the controller may call that save off, and the model does not mark the training as ended.
+    """
+
+    def __init__(
+        self,
+        sync: Step,
+        checkpoints: OptimizerCheckpoints,
+        folder: str,
+        blocking: bool,
+        final: bool,
+        is_implied: bool = False,
+    ) -> None:
+        self._is_implied = is_implied
         self._sync = sync
         self._checkpoints = checkpoints
         self._folder = folder
@@ -50,6 +66,8 @@ class Save:
             self._handover_id = _next_handover_id(self._sync.current_step())
         self._sync.failed_writes.track(self._folder, self._written, is_requested=bool(self._request))
         has_turn = self._has_turn()
+        if self._is_implied and not has_turn:
+            return
         if self._final:
             missed_end.check()
 
@@ -78,7 +96,7 @@ class Save:
 
     def _write(self) -> None:
         report_phase("checkpoint")
-        ended_total = self._sync.loop_total if self._final else None
+        ended_total = self._sync.loop_total if self._final and not self._is_implied else None
         try:
             with self._sync.state.marked_as_end(ended_total):
                 self._checkpoints.write(self._folder, self._blocking, self._written)
@@ -92,7 +110,8 @@ class Save:
 
     def _has_handover(self) -> bool:
         """Returns whether the replicas wait for each other in this save."""
-        if not (self._final and self._blocking and final_save.has_handover()):
+        asks_controller = final_save.can_ask_controller() if self._is_implied else final_save.has_handover()
+        if not (self._final and self._blocking and asks_controller):
             return False
         if self._request:  # a request reaches the replicas at different steps
             return False
@@ -111,8 +130,9 @@ class Save:
         manager = self._sync.manager
         ahead = self._writers_ahead() if manager.last_quorum else None
         member = ManagerView(manager).replica_id
+        step = self._sync.current_step()
         return collectives.replica().broadcast_patiently(
-            lambda: final_save.wait_for_turn(handover_id, self._sync.current_step(), member, ahead, awaited=awaited)
+            lambda: final_save.wait_for_controller(handover_id, step, member, ahead, awaited, self._is_implied)
         )
 
     # -- without a handover
@@ -133,7 +153,9 @@ class Save:
 
     def _is_next(self, ahead: Sequence[str] | None) -> bool:
         """Returns whether all writers `ahead` are lost, and this replica would overwrite nothing newer."""
-        if ahead is None or survivors.not_lost(ahead):
+        if ahead is None:
+            return False
+        if survivors.not_lost(ahead) and not self._stand_by(ahead):
             return False
         if self._sync.missed_end.is_known:  # the peers have written that step from the training itself
             return not holds_later_step(self._folder, self._sync.current_step() - 1)
@@ -141,6 +163,15 @@ class Save:
         if managers.is_left_behind():
             return not holds_later_step(self._folder, self._sync.current_step())
         return True
+
+    def _stand_by(self, ahead: Sequence[str]) -> bool:
+        """Waits for the write of a script's own checkpoint. Returns whether all writers `ahead` have failed to end it.
+
+        The controller repeats a request itself. At a URL, a second writer could damage the files of the first.
+        """
+        if self._request or not self._blocking or "://" in self._folder:
+            return False
+        return standby.wait(self._sync.manager, Path(self._folder), self._sync.current_step(), ahead)
 
     def _writers_ahead(self) -> list[str] | None:
         """Returns the replicas that come first as writers, or None if this one must not write."""

@@ -93,6 +93,9 @@ class Step(abc.ABC):
             return self.preview
         return None
 
+    def complete_preview(self) -> None:  # noqa: B027 (only a replica with peers has a preview)
+        """Makes sure that the weights belong to `current_step`. This is a collective."""
+
     def data(self) -> State:
         """Returns the loaders' positions at `current_step`."""
         preview = self.active_preview()

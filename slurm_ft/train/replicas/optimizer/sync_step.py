@@ -9,7 +9,7 @@ the replica depends only on the quorum, the vote or `in_any_rank`.
 - A replica *jumps* if a heal changes its step in the middle of the script's loop. It contributes no gradient to that
   step, and compares its state with its peers' in the next one (heals.py).
 - A *preview* is a peer's step, data position and small state. A restarted replica shows them to the script in its first
-  pass, before it has the peer's tensors (preview.py).
+  pass, before it is healed. Under `optimizer.steps`, it also has the peer's weights of that step (preview.py).
 
 The training thread calls everything here, except `_request_launch`. That runs in autograd's or gloo's threads, under
 the reducer's lock, while the training thread is inside `backward()`.
@@ -17,6 +17,7 @@ the reducer's lock, while the training thread is inside `backward()`.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -35,7 +36,7 @@ from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gr
 from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust
 from slurm_ft.train.replicas.optimizer.initial_weights import InitialWeights
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
-from slurm_ft.train.replicas.optimizer.preview import Preview
+from slurm_ft.train.replicas.optimizer.preview import Preview, peer_copy, shown_tensors
 from slurm_ft.train.replicas.optimizer.rows import NOT_UP_TO_DATE, Row, check_learning_rate, split_by_trust
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
@@ -81,6 +82,8 @@ class SyncStep(Step):
 
         manager.computes_before_quorum = True
         manager.checks_gradients = False
+        own = weakref.proxy(self)  # a dropped optimizer must free its Manager at once
+        manager.tensors_to_copy = lambda: peer_copy(own.state, own._summarize())
         manager.announce_handover()
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         manager.register_state_dict_fn(INITIAL_KEY, self._initial.load_from_peer, self._initial.for_peer)
@@ -101,6 +104,23 @@ class SyncStep(Step):
         if self._shown_step is not None:
             return self._shown_step
         return int(self.manager.current_step())
+
+    def complete_preview(self) -> None:
+        """Replaces an active preview by one with weights. If no peer provides them, the script sees its own step."""
+        preview = self.active_preview()
+        if preview is None:
+            return
+        preview.undo()
+        size = sum(tensor.nbytes for tensor in shown_tensors(self.state).values())
+        if copy := self.manager.peer_copy(size):
+            self.preview = Preview.of_copy(self.state, copy, replica())
+        else:
+            preview.withhold()
+
+    def _summarize(self) -> State:
+        """Describes the state before the current step's update, for a joining peer's preview."""
+        position = {"step": self._shown_step, "data": self.state.data, "moments": self.state.moments()}
+        return position | self.state.small_state()
 
     def announce(self, global_batch: bool) -> None:
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
@@ -189,6 +209,7 @@ class SyncStep(Step):
         self._reducer.stop_watching()
         self.state.check_extra()
         self._roll_back_and_request_quorum()
+        self.manager.serve_copies_until_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0
@@ -382,8 +403,7 @@ class SyncStep(Step):
         if committed:
             self._heals.on_commit()
             self._data_reports.check_position(self, self._shown_step)
-            position = {"step": self._shown_step, "data": self.state.data, "moments": self.state.moments()}
-            self._summary = position | self.state.small_state()
+            self._summary = self._summarize()
         else:
             self.nonfinite = self._explain_failed_vote()
             self._nonfinite_steps.on_failed_vote(self.nonfinite, self._shown_step)

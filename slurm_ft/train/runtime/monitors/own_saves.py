@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -163,7 +164,7 @@ def _trained_weights() -> list[Any]:
     return list(by_id.values())
 
 
-def _shapes(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
+def shapes_of(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
     """Returns the shapes of the tensors in an object that is being saved, except for those of optimizers."""
     torch = sys.modules["torch"]
     if isinstance(value, torch.Tensor):
@@ -172,18 +173,14 @@ def _shapes(value: Any, depth: int = MAX_DEPTH) -> set[tuple[int, ...]]:
         value = list(value.parameters())
     if depth == 0 or _is_optimizer(value):
         return set()
-    return {shape for item in _items(value) for shape in _shapes(item, depth - 1)}
+    return {shape for item in _items(value) for shape in shapes_of(item, depth - 1)}
 
 
-def has_trained_shapes(saved: Any) -> bool:
-    """Returns whether tensors of the object have the shapes of most trained weights. Predictions may be as large."""
-    weights = _trained_weights()
-    is_flattened = any(map(torch_internals.is_flat_parameter, weights))
-    if saved is None or is_flattened:  # with safetensors or FSDP1, the shapes are unknown
-        return True
-    shapes = _shapes(saved)
-    matching = sum(weight.numel() for weight in weights if tuple(weight.shape) in shapes)
-    return 2 * matching >= sum(weight.numel() for weight in weights)
+def has_trained_shapes(shapes: Collection[tuple[int, ...]]) -> bool:
+    """Returns whether most trained weights have one of these shapes. Predictions may be as large as a model."""
+    trained = [shape for weight in _trained_weights() for shape in torch_internals.original_shapes(weight)]
+    matching = sum(math.prod(shape) for shape in trained if shape in shapes)
+    return 2 * matching >= sum(map(math.prod, trained))
 
 
 def content_of(saved: Any) -> Content:

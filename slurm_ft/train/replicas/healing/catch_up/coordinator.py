@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner
@@ -28,6 +30,17 @@ class CatchUp:
     def peer_step(self) -> int | None:
         """Returns the sync step of the training that this replica is joining, or None."""
         return None
+
+    def peer_copy(self, size: int) -> dict[str, torch.Tensor] | None:
+        """Returns a training peer's `tensors_to_copy`, which have about `size` bytes, or None."""
+        return None
+
+    def peers_have_gone_on(self, step: int) -> bool:
+        """Returns whether a peer has begun a sync step after the first `step`, or that cannot be known."""
+        return True
+
+    def copy_early(self) -> None:
+        """Takes a copy that a joining peer has requested of the current training step."""
 
     def transfer_is_moving(self, ranks_per_replica: int) -> bool:
         """Returns whether a state transfer makes progress."""
@@ -99,6 +112,16 @@ class PeerCatchUp(CatchUp):
             return None
         peer = self.joiner.leading_peer()
         return peer.step if peer else None
+
+    def peer_copy(self, size: int) -> dict[str, torch.Tensor] | None:
+        return None if self.joiner is None else self.joiner.fetch_step_copy(size)
+
+    def peers_have_gone_on(self, step: int) -> bool:
+        peers = self._directory.training_peers()
+        return any(peer.step > step or (peer.step == step and peer.waiting_seconds > 0) for peer in peers)
+
+    def copy_early(self) -> None:
+        self.provider.copy_early()
 
     def transfer_is_moving(self, ranks_per_replica: int) -> bool:
         return self._directory.transfer_is_moving(ranks_per_replica)

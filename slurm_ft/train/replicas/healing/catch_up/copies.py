@@ -1,6 +1,7 @@
-"""Copies the local state of DiLoCo or LocalSGD for joining peers.
+"""Copies tensors that change in every training step, so that a joining peer can take its time to fetch them.
 
-That state changes in every training step (interval.py), so it cannot be served in place. A copy has four stages:
+They are the local state of DiLoCo or LocalSGD (interval.py), or the weights that `optimizer.steps` shows to its script
+(optimizer/preview.py). A copy has four stages:
 
 1. A joining peer requests it for a future training step, and keeps repeating that request.
 2. A background thread allocates host memory while the training goes on.
@@ -43,7 +44,8 @@ def copy_name(training_step: int) -> str:
 class LocalCopies:
     """The copies that peers have requested from this rank. Each is identified by its training step.
 
-    The transport's threads call `request` and `results`. The training thread calls `after_step`.
+    The transport's threads call `request` and `results`. The training thread calls `after_step`, and may
+    repeat that for one step.
     """
 
     def __init__(self, manager: CatchUpManager, transport: PeerTransport[Any]) -> None:
@@ -84,13 +86,9 @@ class LocalCopies:
             if not is_wanted(self._transport, copy_name(training_step), asked_at):
                 self._drop(training_step)
             elif training_step >= ended_step and training_step not in self._buffers:
-                self._buffers[training_step] = self._allocator.submit(self._allocate, self._tensors_to_copy())
-        if ended_step in self._buffers:
+                self._buffers[training_step] = self._allocator.submit(self._allocate, self._owner.tensors_to_copy())
+        if ended_step in self._buffers and ended_step not in self._succeeded:
             self._offer(ended_step)
-
-    def _tensors_to_copy(self) -> dict[str, torch.Tensor]:
-        interval = self._owner.interval
-        return {} if interval is None else interval.tensors_to_copy()
 
     def _allocate(self, tensors: dict[str, torch.Tensor]) -> Buffers:
         """Returns the memory for a copy. That takes far longer than the copy, so it runs beside the training."""
@@ -121,7 +119,7 @@ class LocalCopies:
         """Copies the local state to host memory. The training stops meanwhile."""
         buffers = self._buffers[training_step].result()
         copied = {}
-        for name, tensor in self._tensors_to_copy().items():
+        for name, tensor in self._owner.tensors_to_copy().items():
             buffer = buffers.get((name, tensor.shape, tensor.dtype))
             if buffer is None:  # it is small, or the optimizer has added or replaced it since `_allocate`
                 copied[name] = tensor.to("cpu", copy=True)

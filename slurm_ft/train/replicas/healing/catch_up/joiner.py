@@ -9,6 +9,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -39,6 +40,10 @@ NOTICE = 1.0
 ALLOCATION_RATE = 2e9
 """Bytes per second at which a donor is assumed to get the memory for a copy. A slower one stops for the remainder."""
 COPY_TRIES = 3
+STEP_COPY_NOTICES = (0.1, NOTICE, NOTICE, 3 * NOTICE)
+"""The notice of each try in per-step training. The first is short, because the recovery waits for this copy."""
+STALLED_AFTER = 1.0
+"""Seconds that a donor waits for a quorum before its next training step is no longer expected."""
 
 
 def peers_are_training(directory: Directory) -> bool:
@@ -211,9 +216,7 @@ class Joiner:
             return None
         donor = min(peers, key=lambda peer: peer.steps_left)  # the one that is ahead can spare the time for the copy
         copy_bytes = sum(tensor.nbytes for tensor in interval.tensors_to_copy().values())
-        notice_seconds = NOTICE + copy_bytes / ALLOCATION_RATE
-        notice_steps = math.ceil(notice_seconds / max(donor.step_seconds, 0.001))
-        return donor.replica, donor.training_steps + 1 + notice_steps
+        return donor.replica, _step_to_copy(donor, copy_bytes, NOTICE)
 
     def _wait_for_copy(self, replica: int, training_steps: int) -> PeerStatus | None:
         """Requests a copy until the donor has passed `training_steps`. Returns its status if it has taken the copy."""
@@ -236,18 +239,65 @@ class Joiner:
         if donor is None:
             return False
         own = interval.tensors_to_copy()
-        try:
-            received = self._transport.prefetch([donor.address], copy_name(training_steps), 0, own)
-        except (TransportError, TimeoutError) as error:
-            logger.warning("cannot fetch the copy of replica %d: %s", replica, error)
+        received = self._receive_copy(donor, training_steps, own)
+        if received is None:
             return False
-        finally:
-            self._transport.forget_chunks()
         if _shapes(received) != _shapes(own):
             return False  # some parameters had no gradient in the first step, and have no optimizer state yet
         for name, tensor in own.items():
             tensor.copy_(received[name])  # does nothing for tensors that were received in place
         return True
+
+    def fetch_step_copy(self, size: int) -> dict[str, torch.Tensor] | None:
+        """Returns one peer's copy of `size` bytes in per-step training, in host memory. All ranks get the same step.
+
+        Returns None if no peer trains, or none has room for the copy.
+        """
+        for notice in STEP_COPY_NOTICES:
+            choice = self._ranks.broadcast(partial(self._choose_step_copy, size, notice))
+            if choice is None:
+                return None
+            copy = self._receive_step_copy(*choice)
+            if self._ranks.all(copy is not None):
+                return copy
+        return None
+
+    def _choose_step_copy(self, size: int, notice: float) -> tuple[int, int] | None:
+        peers = self._poll_donors()
+        if not peers:
+            return None
+        donor = peers[0]
+        if donor.waiting_seconds > STALLED_AFTER:
+            return donor.replica, donor.training_steps + 1
+        return donor.replica, _step_to_copy(donor, size, notice)
+
+    def _receive_step_copy(self, replica: int, training_steps: int) -> dict[str, torch.Tensor] | None:
+        """Requests a copy until the donor has taken it, has passed its step, or cannot get there by itself."""
+        progress.send("waits")
+        while donor := self._directory.ask(replica, copy=training_steps):
+            if donor.copies.get(str(training_steps)):
+                return self._receive_copy(donor, training_steps, own=None)
+            has_failed = str(training_steps) in donor.copies or donor.training_steps >= training_steps
+            is_stalled = donor.waiting_seconds > STALLED_AFTER and donor.training_steps + 1 < training_steps
+            if has_failed or is_stalled or not donor.training:
+                break
+            time.sleep(POLL_INTERVAL)
+        return None
+
+    def _receive_copy(self, donor: PeerStatus, training_steps: int, own: Any) -> dict[str, torch.Tensor] | None:
+        try:
+            return dict(self._transport.prefetch([donor.address], copy_name(training_steps), 0, own))
+        except (TransportError, TimeoutError) as error:
+            logger.warning("cannot fetch the copy of replica %d: %s", donor.replica, error)
+            return None
+        finally:
+            self._transport.forget_chunks()
+
+
+def _step_to_copy(donor: PeerStatus, size: int, notice: float) -> int:
+    """Returns the first training step that leaves the donor `notice` seconds, and the time to allocate `size` bytes."""
+    seconds = notice + size / ALLOCATION_RATE
+    return donor.training_steps + 1 + math.ceil(seconds / max(donor.step_seconds, 0.001))
 
 
 def _shapes(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Size]:

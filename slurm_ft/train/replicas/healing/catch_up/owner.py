@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
+
+import torch
 
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.sync_state import SyncState
@@ -14,6 +17,7 @@ class CatchUpManager(Protocol):
     sync_step_state: SyncState
     computes_before_quorum: bool
     interval: Interval | None
+    tensors_to_copy: Callable[[], dict[str, torch.Tensor]]
 
     @property
     def saving(self) -> bool: ...

@@ -59,6 +59,11 @@ class Provider:
         self._copies.after_step(ended_step)
         self._status.training_steps = ended_step  # last, because a joiner that sees this step expects its copy
 
+    def copy_early(self) -> None:
+        """Takes the copy of the current training step before its end, for which this rank may need the joiner."""
+        if not self._status.being_healed:
+            self._copies.after_step(self._status.training_steps + 1)
+
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
         self._state_offer.make_if_wanted()

@@ -1,0 +1,108 @@
+"""A loop over `optimizer.steps` with the leftovers of a DDP script. `history` trains the same in plain PyTorch."""
+
+import argparse
+import copy
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+BATCH = 4
+INPUTS = torch.randn(16 * BATCH, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+BEST_STEP = 3
+
+
+def make_model():
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        return torch.nn.Linear(4, 2).double()
+
+
+def backward(model, inputs):
+    (model(inputs) - inputs[:, :2].sin()).square().mean().backward()
+
+
+def history(steps):
+    """Returns the weights after each number of steps."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    batches = INPUTS.split(BATCH)
+    states = [copy.deepcopy(model.state_dict())]
+    for step in range(steps):
+        optimizer.zero_grad()
+        backward(model, batches[step % len(batches)])
+        optimizer.step()
+        states.append(copy.deepcopy(model.state_dict()))
+    return states
+
+
+def die_in_first_write(event, arguments):
+    if event == "open" and str(arguments[0]).endswith(".distcp") and not Path("killed").exists():
+        Path("killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def train(options):
+    from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, global_rank
+
+    model = make_model()
+    if options.fsdp:
+        torch.distributed.fsdp.fully_shard(model)
+    optimizer = ReplicatedOptimizer(model, torch.optim.SGD(model.parameters(), lr=options.lr, momentum=0.9))
+    loader = GlobalBatchLoader(INPUTS, 1, optimizer, BATCH, shuffle=False)
+    if options.load:
+        optimizer.load(options.load)
+    signals = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    is_restart = Path("killed").exists()
+    if options.exports:
+        optimizer.extra["twin"] = twin = make_model()
+        sys.addaudithook(die_in_first_write)
+
+    for step in optimizer.steps(options.steps):
+        if options.exports and global_rank() == 0:
+            torch.save([step, model.state_dict(), twin.state_dict()], f"export-{is_restart}-{step}.pt")
+        for inputs in loader:
+            backward(model, inputs)
+        has_committed = optimizer.step()
+        done = optimizer.current_step()
+        if options.exports:
+            twin.load_state_dict(model.state_dict())
+            if has_committed and done == BEST_STEP:
+                optimizer.save("best")
+            if has_committed and is_restart and not Path("last-step").exists():
+                Path("last-step.new").write_text(str(done + 3))
+                Path("last-step.new").rename("last-step")
+            if Path("last-step").exists() and done >= int(Path("last-step").read_text()):
+                break
+        if done == options.fail_at:
+            sys.exit(1)
+        if done == options.leave_at or signals:
+            return
+        time.sleep(options.pause)
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int, default=10**6)
+    parser.add_argument("--leave-at", type=int)
+    parser.add_argument("--fail-at", type=int)
+    parser.add_argument("--lr", type=float, default=0.01)
+    parser.add_argument("--pause", type=float, default=0.0)
+    parser.add_argument("--load")
+    parser.add_argument("--fsdp", action="store_true")
+    parser.add_argument("--exports", action="store_true")
+    options = parser.parse_args()
+    if options.fsdp:
+        dist.init_process_group("gloo")
+    train(options)
+    if options.fsdp:
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -273,6 +273,17 @@ def has_open_data_loader() -> bool:
     return any(issubclass(type(value), _BaseDataLoaderIter) for value in gc.get_objects())
 
 
+def is_within_data_loader() -> bool:
+    """Returns whether a pass over a DataLoader with a length has begun, and not ended. It looks at all objects."""
+    from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+    for value in gc.get_objects():
+        with contextlib.suppress(AttributeError, TypeError, NotImplementedError):  # it has no length
+            if issubclass(type(value), _BaseDataLoaderIter) and 0 < value._num_yielded < len(value):
+                return True
+    return False
+
+
 def map_tensors(function: Callable[[Any], Any], tree: Any) -> Any:
     """Returns a copy of nested containers with `function` applied to each tensor."""
     from torch import Tensor

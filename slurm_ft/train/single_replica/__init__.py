@@ -5,6 +5,7 @@ This is an optional part. Replicas and `titan` use it only for a keeper, and cal
     The front ends
     keep.py, keeping.py       `keep` and its result `Kept`, through which all front ends use the keeper
     loop_recovery.py          the rest of a `keep` loop's recovery, with script_checkpoints.py for its own files
+    loop_rules.py             refuses a new `keep` loop that a restart would not continue
     adapters/                 unmodified Trainer and Lightning scripts
     presets/                  programs with their own checkpoints
 

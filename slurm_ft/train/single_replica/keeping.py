@@ -28,6 +28,7 @@ from slurm_ft.train.single_replica import step_state
 from slurm_ft.train.single_replica.jit.store import JitStore
 from slurm_ft.train.single_replica.journal import JournaledTraining
 from slurm_ft.train.single_replica.loop_recovery import LoopRecovery
+from slurm_ft.train.single_replica.loop_rules import LoopRules
 from slurm_ft.train.single_replica.memory import selection
 from slurm_ft.train.single_replica.memory.live_store import LiveStore
 from slurm_ft.train.single_replica.memory.moving import MovingState
@@ -94,8 +95,10 @@ class Kept:
         self._epochs = Epochs(sources.position)
         self._recovery = Recovery(training)
         self._loop: LoopRecovery | None = None
+        self._rules: LoopRules | None = None
         if training is not None and owner is None:  # an adapter does this part by itself
             self._loop = LoopRecovery(training, self._recovery, sources, jit, self._epochs, SNAPSHOT in modes)
+            self._rules = LoopRules(training, sources)
             ending.succeeded.subscribe(self._finish)
         self._expects_restore = owner is None
         self._has_candidates = False
@@ -109,8 +112,7 @@ class Kept:
         self._reasons: list[str] = []
         self._holds_result = False  # the snapshots may be all that there is of the final state
         self._watched: ManagerView | None = None
-        self.count = 0
-        """The number of completed training steps, including those of a checkpoint that the script has loaded."""
+        self._count = 0
         protection.withdraw(("keep", name))  # an earlier state of this name that was never closed
         protection.update(self.owner, live=LIVE in modes, snapshots=False)
         if modes:
@@ -145,6 +147,19 @@ class Kept:
         if earlier and training.is_new:
             with contextlib.suppress(*FAILURES):
                 self._client.drop(f"{_key(self._environ, _entry_name(name, earlier[-1]))}.{LIVE}")
+
+    @property
+    def count(self) -> int:
+        """The number of completed training steps, including those of a checkpoint that the script has loaded."""
+        if self._rules:
+            self._rules.note_count()
+        return self._count
+
+    @count.setter
+    def count(self, steps: int) -> None:
+        self._count = steps
+        if steps:
+            self._drop_rules()
 
     @property
     def active(self) -> bool:
@@ -214,7 +229,7 @@ class Kept:
             seeds.warn_of_own_generators()
         if loop:
             loop.after_restore(has_own_checkpoint=newer_than > 0, has_resumed=resumed is not None)
-        return restored
+        return self._rules.after_restore(restored) if self._rules else restored
 
     def _restore_beside_checkpoint(self) -> bool:
         """Returns whether the script's own checkpoint has got its small state."""
@@ -338,8 +353,10 @@ class Kept:
         """
         if parallelism.accumulates(self._sources):  # a resume from here would lack the accumulated gradients
             yield
-            self.count += 1
+            self._count += 1
             return
+        if self._rules:
+            self._rules.require_position()
         if self._loop:
             self._loop.before_update()
         self.prepare_update(self.count + 1)
@@ -352,6 +369,8 @@ class Kept:
     @property
     def epoch(self) -> int:
         """The number of the pass over the data that `batches` is making or will resume, counting from 0."""
+        if self._rules:
+            self._rules.note_position()
         return self._epochs.current()
 
     def batches(self, loader: Iterable[Any], epoch: int | None = None, skip: int = 0) -> Iterator[Any]:
@@ -365,6 +384,8 @@ class Kept:
         Raises:
             UsageError: `epoch` is not the restored epoch.
         """
+        if self._rules:
+            self._rules.note_position()
         if self._loop:
             self._loop.check_data(loader)
         return self._epochs.batches(loader, epoch, skip)
@@ -378,6 +399,8 @@ class Kept:
 
     def begin(self) -> None:
         """Marks the state as being written, until the next `commit`. Repeated calls are harmless."""
+        if self._rules:
+            self._rules.note_mark()
         self._snapshots.begin()
         if self._live is not None:
             self._live.begin()
@@ -392,7 +415,10 @@ class Kept:
             pending: Whether the sync step that follows this training step is still to be run.
             snapshot: Take a snapshot even if none is due.
         """
-        self.count = step
+        if self._rules:
+            self._rules.require_position()
+        self._drop_rules()
+        self._count = step
         if self._expects_restore:
             self._expects_restore = False
             protection.update(self.owner, skips_restore=True)
@@ -407,6 +433,11 @@ class Kept:
         self._snapshots.commit(step, is_extra=snapshot, is_consistent=not torn)
         if not torn and (request := self._move.due(step)):
             self._move.complete(request, step, functools.partial(self._save_for_pause, step))
+
+    def _drop_rules(self) -> None:
+        if self._rules:
+            self._rules.close()
+        self._rules = None
 
     def _commit_live(self, live: LiveStore, step: int, pending: bool) -> None:
         try:
@@ -459,6 +490,7 @@ class Kept:
                 last snapshot of a finished training stays in either case, until the command ends.
         """
         phase.training_has_ended()
+        self._drop_rules()
         if sys.exc_info()[0] is None:  # in a `finally`, the just-in-time checkpoint is yet to be written
             self._end_training(drop)
         live = self._live

@@ -82,7 +82,7 @@ torch.distributed.init_process_group("gloo")
 rank, model = torch.distributed.get_rank(), torch.nn.ParameterList([torch.zeros(1)])
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 kept = keep(model, optimizer, every=100000)
-kept.restore()
+print("starts at", kept.restore().step)
 finish = torch.zeros(1)
 while not finish:
     torch.distributed.all_reduce(finish.fill_(Path("finish").exists()))

@@ -72,7 +72,7 @@ def saves_alone(folder, resumes):
     if resumes:
         model.load_state_dict(torch.load(folder / f"{resumes}.pt"))
     kept = keep(model, optimizer)
-    kept.restore(resumes)
+    assert kept.restore(resumes).step == resumes
     if resumes:
         assert torch.get_rng_state().tolist() == pickle.loads((folder / f"rng-{resumes}-{rank}").read_bytes())
     with mock.patch.object(JitStore, "write"):  # so that only the script's checkpoints exist

@@ -1,7 +1,8 @@
-"""A `keep` loop that has ended goes on after a restart, unless it may have skipped its `break`."""
+"""A `keep` loop that a restart would not continue is refused, and so is one that may have skipped its `break`."""
 
 import contextlib
 import os
+import pickle
 import signal
 import sys
 from types import SimpleNamespace
@@ -11,10 +12,13 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+from torch.utils.data import DataLoader
 
 from slurm_ft.core.protection import Setup, StateDescription, assess
 from slurm_ft.train import keep, notices
 from slurm_ft.train.recovery import last_save
+from slurm_ft.train.recovery.keeping import Restored
 from slurm_ft.train.runtime import automatic, managers, progress, refusal, restoring
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import sigterm
@@ -260,7 +264,7 @@ def test_kept_state_is_protection_only_if_the_script_restores_it(monkeypatch, st
     with contextlib.closing(keep(model, optimizer, name="loop")) as kept:
         for step in range(2):
             if step == restores_at:
-                kept.restore()
+                assert kept.restore().step == 0
             model(torch.ones(1)).backward()
             with kept.step():
                 optimizer.step()
@@ -285,3 +289,123 @@ def test_best_model_survives_a_restart(monkeypatch, tmp_path, is_in_extra):
         one_step("loop", extra={"stats": stats} if is_in_extra else {}, after=validate)
     assert [torch.load(path) for path in tmp_path.rglob("best.pt*")] == ([2.0] if is_in_extra else [3.0, 2.0])
     assert ("best_model" in notices._warnings) != is_in_extra
+
+
+class Loop:
+    """One attempt of a loop whose gradient is its batch. Plain SGD gives the weight minus the sum of the batches."""
+
+    def __init__(self, extra=None):
+        self.model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(self.model.weight)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
+        self.loader = DataLoader(range(1, 4))
+        self.kept = keep(self.model, self.optimizer, extra and extra(self), name="loop")
+
+    def step(self, batch, is_marked=True):
+        self.model(torch.full([1], float(batch))).backward()
+        with self.kept.step() if is_marked else contextlib.nullcontext():
+            self.optimizer.step()
+        self.optimizer.zero_grad()
+
+
+@pytest.fixture
+def new_loop(attempt, monkeypatch):
+    monkeypatch.setattr(refusal, "refuse", lambda cause, hint: sys.exit(f"{cause}; {hint}"))
+    monkeypatch.setattr(last_save, "offered_step", None)
+    loops = []
+
+    def begin(extra=None):
+        if loops:
+            loops[-1].kept.close(drop=False)
+        monkeypatch.setenv("SLURM_FT_ATTEMPT", str(len(loops) + 1))
+        loops.append(Loop(extra))
+        return loops[-1]
+
+    yield begin
+    loops[-1].kept.close(drop=False)
+
+
+def test_second_unmarked_step_is_refused_in_each_attempt(new_loop):
+    for _ in range(2):
+        loop = new_loop()
+        loop.kept.restore()
+        loop.step(1, is_marked=False)
+        with pytest.raises(SystemExit, match=r"inside `with kept\.step\(\):`"):
+            loop.step(1, is_marked=False)
+        assert loop.model.weight.item() == -1
+
+
+def test_steps_that_only_prepare_the_training_need_no_mark(new_loop):
+    loop = new_loop()
+    other = torch.optim.SGD([torch.zeros(1)])
+    for _ in range(3):
+        loop.step(0, is_marked=False)
+    loop.kept.restore()
+    for _ in range(3):
+        get_optimizer_state_dict(loop.model, loop.optimizer)
+        other.step()
+    loop.kept.begin()
+    for _ in range(3):
+        loop.step(0, is_marked=False)
+    for batch in loop.kept.batches(loop.loader):
+        loop.step(batch)
+    assert loop.model.weight.item() == -6
+
+
+def with_schedule_and_best_loss(loop):
+    return {"schedule": torch.optim.lr_scheduler.StepLR(loop.optimizer, 1), "stats": {"best": 0.0}}
+
+
+@pytest.mark.parametrize("extra", [None, with_schedule_and_best_loss])
+@pytest.mark.parametrize("logs_count", [False, True])
+def test_loop_that_ignores_its_position_is_refused_before_its_first_update(new_loop, extra, logs_count):
+    loop = new_loop(extra)
+    print(loop.kept.restore())
+    with pytest.raises(SystemExit, match=r"kept\.batches\(loader, epoch\)"):
+        for batch in loop.loader:
+            if logs_count:
+                print(loop.kept.count)
+            loop.step(batch)
+    assert loop.model.weight.item() == 0
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda kept, restored: kept.count,
+        lambda kept, restored: kept.epoch,
+        lambda kept, restored: restored.step,
+        lambda kept, restored: restored.source,
+        lambda kept, restored: restored[1],
+        lambda kept, restored: [*restored],
+    ],
+)
+def test_loop_may_find_its_place_by_itself(new_loop, read):
+    loop = new_loop()
+    restored = loop.kept.restore()
+    read(loop.kept, restored)
+    for batch in loop.loader:
+        loop.step(batch)
+    assert loop.model.weight.item() == -6
+    assert type(pickle.loads(pickle.dumps(restored))) is Restored
+
+
+@pytest.mark.parametrize("part", [{"step": 0}, SimpleNamespace(state_dict=dict, load_state_dict=len)])
+def test_extra_may_hold_the_position(new_loop, part):
+    loop = new_loop(lambda loop: {"data": part})
+    loop.kept.restore()
+    loop.step(1)
+    assert loop.model.weight.item() == -1
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+@pytest.mark.parametrize("newer_than", [5, -1], ids=["declared", "only an optimizer state"])
+def test_resume_is_never_refused(new_loop, is_marked, newer_than):
+    new_loop().kept.restore()
+    loop = new_loop()
+    if newer_than < 0:
+        loop.optimizer.state[loop.model.weight]["momentum_buffer"] = torch.zeros(1, 1)
+    loop.kept.restore(newer_than)
+    for batch in loop.loader:
+        loop.step(batch, is_marked)
+    assert loop.model.weight.item() == -6

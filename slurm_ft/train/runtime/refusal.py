@@ -11,8 +11,12 @@ import signal
 import sys
 from typing import NoReturn
 
+from slurm_ft import env
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train.runtime import progress
+from slurm_ft.util import lookup, private
 
 
 def refuse(cause: str, hint: str) -> NoReturn:
@@ -34,3 +38,17 @@ def refuse(cause: str, hint: str) -> NoReturn:
                 os.kill(os.getpid(), signal.SIGSTOP)
     finally:
         os._exit(EXIT_PERMANENT)
+
+
+def refuse_new_run(key: str, cause: str, hint: str) -> None:
+    """Like `refuse`, but returns in a run that an earlier job has begun without this refusal, which `key` names."""
+    run = os.environ.get(env.RUN)
+    if not run:
+        return
+    paths = RunPaths(run)
+    marker = paths.secret / f"refused_{key}"
+    is_first_job = read_submission(paths).turn <= 1
+    if is_first_job or lookup.exists(marker):
+        with contextlib.suppress(OSError):
+            private.write(marker, "")
+        refuse(cause, hint)

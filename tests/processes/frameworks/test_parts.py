@@ -8,6 +8,7 @@ import pickle
 import random
 import shutil
 import signal
+import sys
 
 import pytest
 
@@ -311,12 +312,21 @@ def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
     assert checkpoint_files.trainer_step(tmp_path) is None
 
 
-def test_replicated_optimizer_gets_a_warning(capsys, monkeypatch):
+@pytest.mark.parametrize(("replicas", "job", "is_refused"), [(2, 1, True), (1, 1, False), (2, 2, False)])
+def test_replicated_optimizer_is_refused_in_a_new_run(capsys, monkeypatch, tmp_path, replicas, job, is_refused):
     replicated = pytest.importorskip("slurm_ft.train.replicas.optimizer.replicated")
     optimizer = object.__new__(replicated.ReplicatedOptimizer)
     monkeypatch.setattr(protector.managers, "replicated_optimizers", [optimizer])
-    assert protector.has_replicated_optimizer("Trainer", [optimizer])
-    assert "--replicas 1" in capsys.readouterr().err
+    monkeypatch.setattr(protector.refusal, "refuse", lambda cause, hint: sys.exit(hint))
+    monkeypatch.setattr(notices, "_warnings", {})
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", str(replicas))
+    monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
+    (tmp_path / "secret").mkdir()
+    for turn in (job, job + 1):  # a resubmission changes nothing
+        (tmp_path / "submission.json").write_text(json.dumps({"turn": turn}))
+        with pytest.raises(SystemExit, match="--replicas 1") if is_refused else contextlib.nullcontext():
+            assert protector.has_replicated_optimizer("Trainer", [optimizer])
+    assert ("--replicas 1" in capsys.readouterr().err) != is_refused
 
 
 def test_gradient_order_is_replayed_for_each_training_of_a_model():

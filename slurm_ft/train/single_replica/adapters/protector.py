@@ -40,6 +40,7 @@ from slurm_ft.train.runtime import automatic, managers, progress, refusal
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.communication.rendezvous import replica_store
 from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.single_replica import room
 from slurm_ft.train.single_replica.adapters import script_attributes
@@ -147,12 +148,11 @@ def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
     unwrapped = [each for optimizer in optimizers for each in (optimizer, getattr(optimizer, "optimizer", None))]
     if not any(each is replicated for each in unwrapped for replicated in managers.replicated_optimizers):
         return False
-    warn(
-        "replicated_in_framework",
-        f"ReplicatedOptimizer does not work in {framework}: a restarted replica counts its steps from 0 and trains a "
-        "different model. Use a plain optimizer and --replicas 1, with which a failure loses no update; see "
-        "`slurm-ft docs trainer`",
-    )
+    cause = f"ReplicatedOptimizer does not work in {framework}, where a restarted replica counts its steps from 0"
+    hint = "use a plain optimizer and --replicas 1, with which a failure loses no update; see `slurm-ft docs trainer`"
+    if RankInfo.from_environ().replicas > 1:  # a single replica has no peer to disagree with
+        refusal.refuse_new_run("replicated_in_framework", cause, hint)
+    warn("replicated_in_framework", f"{cause}; {hint}")
     return True
 
 

@@ -25,7 +25,7 @@ from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.train.runtime import attachment, automatic, flight_records, frames, progress, workers
 from slurm_ft.train.runtime.communication import connections, rendezvous
 from slurm_ft.train.runtime.communication.address import state_address, url_host
-from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use
+from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use, shared_files
 from slurm_ft.train.runtime.monitors import protection, utilization, weights
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.stopping import holdings, nccl_errors
@@ -42,6 +42,7 @@ def install(channel: progress.Channel) -> None:
     _announce(channel)
     watch_torchft(channel)
     replica_use.watch(channel)  # first, because a rank with the wrong layout must neither save nor succeed
+    shared_files.watch()
     _watch_training(channel)
     _apply_patches()
     rendezvous.watch()

@@ -17,6 +17,7 @@ UNKNOWN = 1 << 62
 """The free space of a file system that does not report it. Only a write can show that something does not fit."""
 TOOL_TIMEOUT = 3.0
 KIB = 1024
+NETWORK_KINDS = frozenset({"nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "panfs"})
 _USER_QUOTA = 0
 _GROUP_QUOTA = 1
 _DQBLK = struct.Struct("=7Q")
@@ -105,6 +106,11 @@ def free_bytes(path: str | os.PathLike[str], root: Path = Path("/")) -> int:
         owners = {_USER_QUOTA: os.geteuid(), _GROUP_QUOTA: group}
         quotas = [_kernel_quota(folder, mount.device, kind, owner) for kind, owner in owners.items()]
     return min([free, *(quota.free for quota in quotas if quota)])
+
+
+def is_network_storage(folder: Path, root: Path = Path("/")) -> bool:
+    """Returns whether the file system of a resolved path is of a kind that several nodes mount."""
+    return _mount_of(folder, root).kind in NETWORK_KINDS
 
 
 def _mount_of(folder: Path, root: Path) -> _Mount:

@@ -36,6 +36,7 @@ from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.sync_state import SyncEvent
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import local, parameters_of
@@ -104,7 +105,7 @@ def _check_process_group(sync: Any) -> None:
 
 
 def _check_fragments(sync: Any) -> None:
-    """Raises UsageError if a trained parameter is in two fragments, and warns of parameters that are in none."""
+    """Raises UsageError if a trained parameter is in two fragments, and watches the parameters that are in none."""
     trained = {parameter for parameter in parameters_of(SyncView(sync).inner_optimizer) if parameter.requires_grad}
     places: dict[torch.Tensor, str] = {}
     for fragment in fragments(sync):
@@ -118,9 +119,32 @@ def _check_fragments(sync: Any) -> None:
                 )
             places[parameter] = place
     missing = trained - places.keys()
-    if missing:
-        text = f"DiLoCo's fragments lack {len(missing)} of the inner optimizer's {len(trained)} parameters"
-        warn("unsynchronized_parameters", f"{text}, which will differ between replicas; add them to a fragment")
+    if missing and RankInfo.from_environ().replicas > 1:
+        _watch_unsynchronized(sync, missing)
+
+
+def _watch_unsynchronized(sync: Any, missing: set[torch.Tensor]) -> None:
+    """Refuses a new training in which one of these parameters gets a gradient, and warns in a resumed training.
+
+    It waits for the first commit, because a replica may learn only from its peers that the training has begun earlier.
+    """
+    view = SyncView(sync)
+    first_syncs: int | None = None  # at the first step, by which the script has loaded any state
+
+    def before_step(*_: Any) -> None:
+        nonlocal first_syncs
+        syncs = view.manager.current_step()
+        if first_syncs is None:
+            first_syncs = syncs
+        if not syncs or not any(parameter.grad is not None for parameter in missing):
+            return
+        cause = f"DiLoCo's fragments lack {len(missing)} trained parameters, so these differ between the replicas"
+        hint = "add them to a fragment. If each replica is to have its own, give them an optimizer of their own"
+        if (first_syncs, syncs) == (0, 1):
+            refusal.refuse(cause, hint)
+        warn("unsynchronized_parameters", f"{cause}; {hint}")
+
+    view.inner_optimizer.register_step_pre_hook(before_step)
 
 
 class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]

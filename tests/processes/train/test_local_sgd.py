@@ -408,3 +408,22 @@ def test_an_average_is_weighted_however_its_arguments_are_passed(monkeypatch, ca
     tensor = torch.ones(1)
     call(manager.allreduce, tensor)
     assert tensor.item() == term
+
+
+@pytest.mark.parametrize(
+    ("replica_count", "first_sync", "is_refused"), [(2, 0, True), (1, 0, False), (2, 1, False)], ids=str
+)
+def test_new_training_needs_a_fragment_for_each_trained_parameter(
+    monkeypatch: pytest.MonkeyPatch, replica_count: int, first_sync: int, is_refused: bool
+) -> None:
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", str(replica_count))
+    refusals = []
+    monkeypatch.setattr(local_sgd.refusal, "refuse", lambda cause, hint: refusals.append(cause))
+
+    def make(manager: Manager, model: torch.nn.Sequential, inner: Any) -> Any:
+        sync = diloco(manager, model[:1], inner, local_sgd.DiLoCo, 1, 0)
+        manager.step = first_sync  # as a script that loads its state last
+        return sync
+
+    trained([], SYNC + 1, make)
+    assert ("fragments lack 2 trained parameters" in str(refusals)) == is_refused

@@ -131,11 +131,12 @@ def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork, 
 
 
 def test_diloco_starts_from_an_exported_model(start_run, in_fork):
+    """Without --checkpoint.enable, which torchtitan needs for that."""
     first = start_run(1)
     second = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(first, "llama", "--steps", "2", "--checkpoint.last_save_in_hf")
     initial = ("--checkpoint.initial_load_path", str(first.folder / "titan" / "final" / "step-2"))
-    options = ("--steps", "4", "--seed", "2", "--lr", "1e-12", *DILOCO, *CHECKPOINTS, "--checkpoint.initial_load_in_hf")
+    options = ("--steps", "4", "--seed", "2", "--lr", "1e-12", *DILOCO, "--checkpoint.initial_load_in_hf")
     train(second, "llama", *options, *initial, kill_at=1)
     in_fork(workers.assert_same_weights, second.folder / "weights.1.0", first.folder / "weights.0.0", 1e-8)
 

@@ -44,6 +44,15 @@ def adjust(config: Any, info: RankInfo) -> None:
     _avoid_spmd_types(config, info)
 
 
+def load_initial_weights(config: Any, arguments: Sequence[str]) -> None:
+    """Loads the weights that the config names. torchtitan ignores them unless its checkpoints are enabled."""
+    checkpoint = config.checkpoint
+    names_weights = checkpoint.initial_load_path or checkpoint.initial_load_in_hf
+    if names_weights and not checkpoint.enable and not is_given(arguments, "checkpoint.no_enable"):
+        reason = "the initial weights are to be loaded"
+        change_all(config, {"checkpoint.enable": True, "checkpoint.load_only": True}, reason)
+
+
 def disable_graphs(config: Any, info: RankInfo) -> None:
     """Turns CUDA graphs off in a replica, and on a node without a GPU."""
     if info.fault_tolerant:

@@ -15,7 +15,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.versions import newer_titan
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import hf_config
-from slurm_ft.train.titan.config.adjustments import adjust, adjust_to_cpu, lift_document_limit
+from slurm_ft.train.titan.config.adjustments import adjust, adjust_to_cpu, lift_document_limit, load_initial_weights
 from slurm_ft.train.titan.config.changes import change, is_given
 from slurm_ft.train.titan.config.checks import check
 from slurm_ft.train.titan.config.conversion import fault_tolerant
@@ -46,6 +46,7 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     check_outer_mode(options, config.fault_tolerance.semi_sync_method)
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
         use_files(config, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
+    load_initial_weights(config, rest)
     adjust(config, info)
     lift_document_limit(config, rest)
     check(config, info)

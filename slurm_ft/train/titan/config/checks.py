@@ -48,7 +48,7 @@ def _check_checkpoint(config: Any) -> None:
     checkpoint = config.checkpoint
     names_initial_weights = checkpoint.initial_load_path or checkpoint.initial_load_in_hf
     if names_initial_weights and not checkpoint.enable:
-        logger.warning("no initial weights are loaded, as in torchtitan: that needs --checkpoint.enable")
+        logger.warning("no initial weights are loaded, because of --checkpoint.no-enable")
     if checkpoint.last_save_in_hf and config.model_spec.state_dict_adapter is None:
         hint = "remove checkpoint.last_save_in_hf"
         raise UsageError(f"torchtitan cannot export {config.model_spec.name} in the Hugging Face format", hint)

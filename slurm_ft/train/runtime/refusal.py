@@ -14,7 +14,6 @@ from typing import NoReturn
 from slurm_ft import env
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train.runtime import progress
 from slurm_ft.util import lookup, private
 
@@ -42,6 +41,8 @@ def refuse(cause: str, hint: str) -> NoReturn:
 
 def refuse_new_run(key: str, cause: str, hint: str) -> None:
     """Like `refuse`, but returns in a run that an earlier job has begun without this refusal, which `key` names."""
+    from slurm_ft.run_folder.submission import read_submission  # the hooks must load in an old Python
+
     run = os.environ.get(env.RUN)
     if not run:
         return

@@ -14,7 +14,6 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import automatic, managers, refusal
 from slurm_ft.train.runtime.monitors.own_saves import Content, content_of
@@ -62,6 +61,8 @@ class FirstSave:
 
     def _claim(self, file: Path) -> str:
         """Returns the replica that has first claimed the file in this submission. A symbolic link is atomic on NFS."""
+        from slurm_ft.run_folder.submission import read_submission  # the hooks must load in an old Python
+
         key = os.fsencode(f"{read_submission(self._run).id}:{file}")
         claim = self._run.secret / "first_saves" / hashlib.sha256(key).hexdigest()
         private.make_folder(claim.parent)

@@ -13,7 +13,7 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,7 @@ from slurm_ft.train.recovery.saver import NOT_FINITE
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.optimizer import rank_values
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.replicas.optimizer.stored_entries import LAYOUTS_KEY, Layout, StoredEntries
 from slurm_ft.train.replicas.optimizer.stored_optimizers import LAYOUT_KEY, StoredOptimizers
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.communication import collectives
@@ -55,8 +56,8 @@ class OptimizerCheckpoints:
     """Writes and loads a replica's state. All its ranks call each method together. `manager` has the step.
 
     A checkpoint has the keys `model`, `optimizer`, `extra` and `torchft`. Except in earlier releases, it also has
-    `loop`, a stamp, the `parameters` that only an optimizer has, and the keys of stored_optimizers.py and
-    rank_values.py.
+    `loop`, a stamp, the `parameters` that only an optimizer has, and the keys of stored_optimizers.py,
+    stored_entries.py and rank_values.py.
     """
 
     def __init__(self, manager: Stateful, state: ReplicatedState) -> None:
@@ -113,6 +114,7 @@ class OptimizerCheckpoints:
 
     def _contents_to_write(self) -> State:
         contents = self._contents() | self._optimizers_to_write()
+        contents[LAYOUTS_KEY] = StoredEntries(self._state, contents).layouts()
         loop = self._state.loop_state()
         data = _merge_positions(collectives.replica().gather(loop["data"]))
         stateless = not any(optimizer.state for optimizer in self._state.optimizers)
@@ -182,19 +184,19 @@ class OptimizerCheckpoints:
         collectives.replica().broadcast(lambda: _check_writers(path))
         stored = read_checkpoint_metadata(path).state_dict_metadata
         _check_rank_count(stored, path)
-        texts = {key: "" for key in (LAYOUT_KEY, "loop", stamp.KEY) if key in stored}
+        texts: State = {key: "" for key in (LAYOUT_KEY, LAYOUTS_KEY, "loop", stamp.KEY) if key in stored}
         _read(path, texts)
         loop = json.loads(texts.get("loop", "{}"))
 
         # The optimizers come first, because torch's dry step may change the weights.
         optimizers = self._stored_optimizers()
-        layouts: Any = texts.get(LAYOUT_KEY)
+        layouts = texts.get(LAYOUT_KEY)
         if optimizers is not None and layouts and optimizers.fit(layouts):
             optimizers.load(layouts, partial(_read, path), state.device())
         elif not self._load_optimizers_by_name(path, stored) and not loop.get("stateless"):
             warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=4)
 
-        contents = self._read_contents(path, stored)
+        contents = self._read_contents(path, stored, dict(texts.get(LAYOUTS_KEY, ())))
         set_model_state_dict(state.model, contents["model"])
 
         # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
@@ -203,12 +205,18 @@ class OptimizerCheckpoints:
         self._manager.load_state_dict(contents["torchft"])
         state.load_loop_state(loop)
 
-    def _read_contents(self, path: str, stored: Collection[str]) -> State:
+    def _read_contents(self, path: str, stored: Mapping[str, Any], layouts: Mapping[str, Layout]) -> State:
         """Reads all but the optimizers' state. Warns of stored entries of `extra` that the script lacks."""
         contents = self._contents()
         outside = contents["parameters"]
         contents["parameters"] = {name: outside[name] for name in outside if f"parameters.{name}" in stored}
-        requested = _read(path, contents)
+        requested: set[str] = set()
+
+        def read(entries: State) -> None:
+            requested.update(_read(path, contents))
+            requested.update(_read(path, entries))
+
+        StoredEntries(self._state, contents).load(layouts, stored, read)
         unread = sorted(key for key in stored if key.startswith("extra.") and key not in requested)
         if unread:
             hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"

@@ -80,6 +80,11 @@ def for_other_ranks(stored: Collection[str]) -> tuple[int, list[str]]:
     return int(matches[0]["ranks"]), sorted({match["key"] for match in matches})
 
 
+def own_metadata(stored: Mapping[str, Any], key: str) -> Any:
+    """Returns the metadata of the value that this rank loads for `key`, or None if the checkpoint lacks it."""
+    return stored.get(_own_key(key), stored.get(key))
+
+
 def _own_key(key: str) -> str:
     ranks = collectives.replica()
     return f"rank_{ranks.rank}_of_{ranks.size}.{key}"

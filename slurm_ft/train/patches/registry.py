@@ -234,6 +234,12 @@ PATCHES = {
         without="replicas skip different steps and use different loss scales",
         required=True,
     ),
+    "schedulers": _torch(
+        target="__init__ of LRScheduler, SequentialLR, ChainedScheduler and ReduceLROnPlateau",
+        reason="Lets ReplicatedOptimizer find the schedulers that are built on its optimizers.",
+        without="a scheduler outside `extra` starts over after a restart",
+        required=True,
+    ),
     "loss_scaling": _torch(
         target="GradScaler._lazy_init_scale_growth_tracker",
         reason="Tells the Manager of a torchft script that a loss scaler handles non-finite gradients.",

@@ -9,14 +9,16 @@ pytest.importorskip("torchft")
 
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
 
+SCHEDULERS = pytest.mark.parametrize("is_declared", [True, False], ids=["in extra", "adopted"])
+
 
 class Replica:
-    def __init__(self, seed):
+    def __init__(self, seed, is_declared):
         torch.manual_seed(seed)
         self.model = torch.nn.Linear(2, 2)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
-        self.state = ReplicatedState(self.model, [self.optimizer], {"schedule": self.schedule})
+        self.state = ReplicatedState(self.model, [self.optimizer], {"schedule": self.schedule} if is_declared else {})
 
     def train(self, steps):
         for _ in range(steps):
@@ -31,11 +33,12 @@ def assert_same_weights(first, second):
     torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
 
 
-def test_healed_replica_trains_like_its_donor():
-    donor = Replica(seed=1)
+@SCHEDULERS
+def test_healed_replica_trains_like_its_donor(is_declared):
+    donor = Replica(1, is_declared)
     donor.train(3)
     donor.state.data = {"loader": 12}
-    healed = Replica(seed=2)
+    healed = Replica(2, is_declared)
     healed.state.load_from_peer(copy.deepcopy(donor.state.for_peer()))
     assert healed.state.data == {"loader": 12}
     donor.train(2)
@@ -43,10 +46,11 @@ def test_healed_replica_trains_like_its_donor():
     assert_same_weights(healed, donor)
 
 
-def test_failed_step_does_not_advance_the_schedule():
-    undisturbed = Replica(seed=1)
+@SCHEDULERS
+def test_failed_step_does_not_advance_the_schedule(is_declared):
+    undisturbed = Replica(1, is_declared)
     undisturbed.train(4)
-    replica = Replica(seed=1)
+    replica = Replica(1, is_declared)
     replica.train(2)
     replica.state.end_step(committed=False)
     replica.schedule.step()  # as in a script that ignores the result of optimizer.step()

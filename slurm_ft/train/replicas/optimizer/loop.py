@@ -100,6 +100,7 @@ class Loop:
     def iterate(self) -> Iterator[int]:
         """Yields the remaining steps, and then saves the final model."""
         sync = self._optimizer.sync
+        sync.state.restore_schedulers()
         saver = local_saver()
         saves_here = saver is not None and saver.used_by_script
         if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone

@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.replicas.optimizer.schedulers import AdoptedScheduler
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -49,7 +50,7 @@ class MissedEnd:
         self._load = load
         self._final: LoadFinalModel | None = None  # equal in all ranks, which `_command` reaches at different times
         self._tries_left: int | None = None
-        self._schedulers: list[tuple[LRScheduler, Any]] = []
+        self._schedulers: list[tuple[LRScheduler | AdoptedScheduler, Any]] = []
         progress.COMMANDS["load_final_model"] = _on_command
 
     @property
@@ -76,7 +77,8 @@ class MissedEnd:
         last_step = self._final["sync_steps"]
         if self._tries_left is None:
             self._tries_left = last_step - self._manager.current_step() + SPARE_TRIES
-            self._schedulers = [(part, part.state_dict()) for part in extra if isinstance(part, LRScheduler)]
+            schedulers = [part for part in extra if isinstance(part, LRScheduler | AdoptedScheduler)]
+            self._schedulers = [(scheduler, scheduler.state_dict()) for scheduler in schedulers]
             self._load(self._final["paths"][0])
             # The final model has an earlier step if the peers have gone back to their best checkpoint.
             self._manager.load_state_dict(self._manager.state_dict() | {"step": last_step})

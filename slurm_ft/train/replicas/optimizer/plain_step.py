@@ -113,6 +113,7 @@ class PlainStep(Step):
 
     def join(self) -> bool:
         self.state.loaders.verify()
+        self.state.roll_back()
         return True
 
     def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:

@@ -67,7 +67,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     Args:
         model: The model, already on its device and wrapped in DDP or FSDP.
         optimizer: An optimizer over the model's parameters, or a list of optimizers that step together.
-        extra: Other training state by name, such as a scheduler: objects with `state_dict` and `load_state_dict`.
+        extra: Other training state by name, such as an EMA: objects with `state_dict` and `load_state_dict`.
+            torch's schedulers that are built on these optimizers are included without being listed.
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
         restores_data: Whether the script's data continues after a resume by itself, for example because it follows
             from the step. This only silences the warning about a missing data position.
@@ -256,8 +257,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     # -- checkpoints
 
     def state_dict(self) -> State:
-        """Returns the wrapped optimizer's state with the step, data position and loss scale, for a script's own
-        checkpoints.
+        """Returns the wrapped optimizer's state with the step, data position, loss scale and the schedulers outside
+        `extra`, for a script's own checkpoints.
 
         Raises:
             UsageError: This replica has restarted, and has its peers' step but not their optimizer state yet.

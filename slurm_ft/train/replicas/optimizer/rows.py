@@ -56,6 +56,6 @@ def check_learning_rate(own: Row, verified: Sequence[Row], step: int | None) -> 
         raise UsageError(
             f"the learning rate at step {step} is {own.learning_rate:g} here and "
             f"{oldest.learning_rate:g} in another replica: register the scheduler with "
-            '`optimizer.extra["schedule"] = scheduler`, or compute the rate from `optimizer.current_step()`. '
-            "A scheduler's metric must be equal in all replicas"
+            '`optimizer.extra["schedule"] = scheduler` unless it is from torch, or compute the rate from '
+            "`optimizer.current_step()`. A scheduler's metric must be equal in all replicas"
         )

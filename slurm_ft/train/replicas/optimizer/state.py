@@ -17,6 +17,7 @@ from slurm_ft.train.replicas.optimizer.moments import allocate_moments, moment_d
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.partial_states import Rollback, SmallEntries, leaves
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
+from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.codec import SCALARS
@@ -32,7 +33,7 @@ from slurm_ft.train.state.training_state import TrainingState
 
 
 class ReplicatedState(TrainingState):
-    """A model, its optimizers, the script's `extra` objects, the loss scale and the data position.
+    """A model, its optimizers and schedulers, the script's `extra` objects, the loss scale and the data position.
 
     Attributes:
         data: The loaders' positions at the last commit, as JSON values that are replaced and never modified.
@@ -51,6 +52,7 @@ class ReplicatedState(TrainingState):
         self._named = dict(model.named_parameters())
         self._device = self.optimized()[0].device
         self.loss_scale = LossScale()
+        self.schedulers = Schedulers(self._groups, lambda: list(self.extra.values()))
         self.data: State = {}
         self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -71,6 +73,10 @@ class ReplicatedState(TrainingState):
 
     def _groups(self) -> list[State]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def parts(self) -> dict[str, Stateful]:
+        """Returns the objects in `extra` and the adopted schedulers."""
+        return self.extra | self.schedulers.adopted()
 
     def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Returns the parameters by name, also those that only an optimizer has, such as a loss's temperature."""
@@ -143,7 +149,8 @@ class ReplicatedState(TrainingState):
 
     def loop_state(self) -> State:
         """Returns the JSON values that a checkpoint needs besides the script's own objects."""
-        return {"data": self.data, "scaler": self.loss_scale.state_dict(), "ended_total": self.ended_total}
+        loop = {"data": self.data, "scaler": self.loss_scale.state_dict(), "ended_total": self.ended_total}
+        return loop | {"schedulers": self.schedulers.state_dict()}
 
     @contextlib.contextmanager
     def marked_as_end(self, total: int | None) -> Iterator[None]:
@@ -160,6 +167,7 @@ class ReplicatedState(TrainingState):
         self.ended_total = state.get("ended_total")
         self._rollback = None
         self.loss_scale.load_state_dict(state.get("scaler", {}))
+        self.schedulers.load_state_dict(state.get("schedulers"))
         for sampler in self.samplers:
             sampler.seek(self._received)
 
@@ -186,6 +194,7 @@ class ReplicatedState(TrainingState):
 
     def load_from_peer(self, state: State) -> None:
         """Loads the result of a peer's `for_peer`."""
+        self.schedulers.begin_training()
         self.load_weights(state["model"])
         self.module_state.load(state["modules"])
         # The peer may have unfrozen layers at a step that this process never ran.
@@ -241,9 +250,11 @@ class ReplicatedState(TrainingState):
         return self._small_entries.copy(self.extra, self._groups())
 
     def load_partial(self, state: State) -> None:
-        """Loads some entries of `extra` and some hyperparameters, in the form that `small_state` returns."""
+        """Loads some of the `parts` and some hyperparameters, in the form that `small_state` returns."""
+        parts = self.parts()
         for name, value in state["extra"].items():
-            self.extra[name].load_state_dict(value)
+            if name in parts:  # the script may have dropped a scheduler since
+                parts[name].load_state_dict(value)
         for group, values in zip(self._groups(), state["groups"], strict=False):
             for key, value in values.items():
                 if torch.is_tensor(group.get(key)):
@@ -253,15 +264,25 @@ class ReplicatedState(TrainingState):
 
     def _mark_rollback(self) -> None:
         """Remembers what the script may advance although the step has failed."""
-        self._rollback = Rollback(self.extra, self._groups())
+        self._rollback = Rollback(self.parts(), self._groups())
         self.loss_scale.ignore_next_update()
 
+    def restore_schedulers(self) -> None:
+        """Gives the adopted schedulers their states from a checkpoint that was loaded before the training began."""
+        if options := self.schedulers.restore():
+            self.load_partial({"extra": {}, "groups": options})
+
     def roll_back(self, final: bool = True) -> None:
-        """Undoes what the script has advanced since a failed step. If not `final`, it may still advance more."""
+        """Returns to the state of the last commit, which a checkpoint may have brought.
+
+        That undoes what the script has advanced since a failed step. If not `final`, it may still advance more.
+        """
+        self.restore_schedulers()
         if self._rollback is not None:
             self.load_partial(self._rollback.partial_state())
         if final:
             self._rollback = None
+            self.schedulers.begin_training()
 
 
 def _has_checksum(tensor: torch.Tensor) -> bool:

@@ -446,7 +446,7 @@ class SyncStep(Step):
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
         self.phase = StepPhase.COMMITTED if committed else StepPhase.FAILED
-        self.missed_end.skip_to_end(self.state.extra.values())
+        self.missed_end.skip_to_end(self.state.parts().values())
         self.state.end_step(committed)
         self.missed_end.rewind_schedulers()
         if not self.applies:  # a GradScaler needs gradients, and must find no overflow in them

@@ -45,8 +45,8 @@ def start(has_lighthouse=True):
     dist.init_process_group("gloo")
 
 
-def replicated(model, **options):
-    return api.ReplicatedOptimizer(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), **options)
+def replicated(model, restores_data=True):
+    return api.ReplicatedOptimizer(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), restores_data=restores_data)
 
 
 def assert_plain_weights(model, batches):
@@ -142,7 +142,7 @@ def seeded(folder, has_lighthouse, total):
     """Draws its own batches, and writes them down. It resumes from the final model of a shorter training."""
     start(has_lighthouse)
     model = wrapped("ddp")
-    optimizer = replicated(model)
+    optimizer = replicated(model, restores_data=False)
     if (folder / "final").exists():
         optimizer.load(folder / "final")
     drawn = {}
@@ -338,12 +338,15 @@ def bad_batch():
 def resumed(folder, data):
     start()
     model = network()
-    optimizer = replicated(model, restores_data=data == "declared")
+    # An earlier release has accepted each of these loops.
+    optimizer = replicated(model, restores_data=data == "declared" or not folder.exists())
     stream = api.StreamLoader(StatefulDataLoader(INPUTS, 4), optimizer) if data == "stream" else None
     if folder.exists():
         optimizer.load(folder)
     batches = iter(torch.utils.data.DataLoader(INPUTS, 4)) if data == "seeded loader" else stream
     for _ in optimizer.steps(optimizer.current_step() + 2, seed=0 if "seeded" in data else None):
+        if data in ("seeded", "seeded loader"):
+            random.random()
         step_once(model, optimizer, INPUTS if batches is None else next(batches))
     optimizer.save(folder)
     send("trained")

@@ -5,6 +5,7 @@ import enum
 import functools
 import math
 import os
+import random
 import warnings
 from collections import Counter, defaultdict
 
@@ -13,9 +14,11 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.optim import lr_scheduler as torchs
+from train_workers import send
 
-from slurm_ft.train import ReplicatedOptimizer, notices
+from slurm_ft.train import ReplicatedOptimizer, StepSampler, notices
 from slurm_ft.train.replicas.optimizer import checkpoints
+from slurm_ft.train.state.rng import GeneratorState
 
 STEPS = 9
 STOPS = (3, 6, STEPS)
@@ -281,3 +284,47 @@ def late_shards(folder):
     optimizer.load(folder / "checkpoint")
     assert average.shadow["own"] == saved["own"]
     assert torch.equal(average.shadow[0].to_local(), saved[0].to_local())
+
+
+def draw_batches(source, seed):
+    """Two ranks. Only the last one draws."""
+    torch.distributed.init_process_group("gloo")
+    model, inner = make_training()
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = ReplicatedOptimizer(model, inner)
+    optimizer.extra["schedule"] = torchs.StepLR(optimizer, 1)
+    optimizer.extra["average"] = torch.nn.Linear(1, 1)
+    draws = {
+        "own generator": numpy.random.default_rng(0).random,
+        "numpy": numpy.random.rand,
+        "torch": lambda: torch.rand(1),
+    }
+    if source == "sampler":
+        draws[source] = functools.partial(next, iter(StepSampler(INPUTS, 1, optimizer)))
+    if source == "position in extra":
+        optimizer.extra["position"] = GeneratorState(generator := random.Random(0))
+        draws[source] = generator.random
+    for _ in optimizer.steps(2, seed=seed):
+        if torch.distributed.get_rank() == 1 or source == "sampler":
+            draws[source]()
+        train_step(model, optimizer)
+    send("trained")
+
+
+def remember_own_loss():
+    """The replicas begin with different weights, so the second one compares its state after the first step."""
+    torch.distributed.init_process_group("gloo")
+    replica = int(os.environ["REPLICA_GROUP_ID"])
+    model, inner = make_training()
+    model.bias.data += replica
+    equal = LazyAverage()
+    differing = LazyAverage()
+    optimizer = ReplicatedOptimizer(model, inner, {"equal": equal, "own_loss": differing})
+    scheduler = torchs.ExponentialLR(optimizer, 0.5)
+    while optimizer.current_step() < 3:
+        train_step(model, optimizer, scheduler)
+        equal.shadow = {"step": optimizer.current_step()}
+        differing.shadow = {"loss": replica}
+    assert optimizer.manager.syncs > 3  # the script has advanced the scheduler after a failed step
+    assert scheduler.last_epoch == 3 and inner.param_groups[0]["lr"] == 0.1 / 8
+    send("trained")

@@ -97,7 +97,8 @@ def test_mistakes_in_the_loop_have_a_remedy(train, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("data", "warnings"), [("own", 1), ("declared", 0), ("stream", 0), ("seeded", 0), ("seeded loader", 1)]
+    ("data", "warnings"),
+    [("own", 1), ("declared", 0), ("stream", 0), ("seeded", 0), ("seeded loader", 1), ("seeded in vain", 1)],
 )
 def test_a_resume_without_a_data_position_warns_once(train, tmp_path, data, warnings):
     first, second = (train(workers.resumed, tmp_path / "checkpoint", data) for _ in range(2))

@@ -7,6 +7,6 @@ A restarted replica rejoins in four stages:
   `optimizer.steps`, it also fetches a copy of their weights (preview.py).
 - It runs one forward and backward pass, which compiles the model. Peers do not wait, and the gradient is discarded.
 - It receives the weights and optimizer state directly into its own tensors, and applies the peers' average gradient.
-- In the next step, it compares a checksum of its parameters and `extra` with its peers'. If they differ, that step is
-  rejected, and the replica is healed once more.
+- In the next step, it compares checksums of its parameters, schedulers and `extra` with its peers'. If they differ,
+  that step is rejected, and the replica is healed once more.
 """

@@ -10,8 +10,8 @@ from slurm_ft.train.runtime.rank_info import RankInfo
 
 NO_DATA_POSITION = (
     "the training has resumed without a data position, so it may repeat its first batches: use GlobalBatchLoader or "
-    "StreamLoader, or optimizer.steps(total, seed=...) for randomly drawn batches. If the script derives its data from "
-    "the step, pass restores_data=True to ReplicatedOptimizer"
+    "StreamLoader, or optimizer.steps(total, seed=...) for batches from the global generators. If the script derives "
+    "its data from the step, pass restores_data=True to ReplicatedOptimizer"
 )
 
 
@@ -38,8 +38,7 @@ class DataReports:
         info = RankInfo.from_environ()
         # A replica that is only late for its first step has not read any data before.
         has_resumed = bool(committed_step) and (sync.state.was_loaded or info.is_restart)
-        has_position = sync.global_batch or sync.script_restores_data or sync.state.has_data_position()
-        if not has_resumed or has_position or info.rank > 0:
+        if not has_resumed or sync.has_data_position() or info.rank > 0:
             return
         if not sync.is_seeded or has_open_data_loader():  # a sampler has a generator of its own
             warn("data_position", NO_DATA_POSITION)

@@ -8,9 +8,16 @@ again, now without a jump.
 from __future__ import annotations
 
 import enum
+import json
 from collections.abc import Sequence
 
-from slurm_ft.train.replicas.optimizer.rows import Row, find_differing
+from slurm_ft.train.notices import warn
+from slurm_ft.train.replicas.optimizer.rows import Row, find_differing, split_by_trust
+
+ADVICE = (
+    "update it only from values that are equal in all replicas, and read optimizer.current_step() after "
+    "optimizer.step()"
+)
 
 
 class Trust(enum.Enum):
@@ -62,3 +69,31 @@ class HealTracker:
         """Trusts a stale state again, because the coming heal replaces it without a jump."""
         if self.trust is Trust.STALE:
             self.trust = Trust.VERIFIED
+
+
+def report_differences(rows: Sequence[Row], digests: Sequence[bytes]) -> str:
+    """Warns of the parts that make a second heal necessary, and returns the reason for rejecting the step."""
+    names = ", ".join(_name_differences(rows, digests))
+    reason = f"a restarted replica differs from its peers in {names or 'its state'}, and is healed again"
+    if names:
+        warn(f"second_heal in {names}", f"{reason}; {ADVICE}")
+    return reason
+
+
+def _name_differences(rows: Sequence[Row], digests: Sequence[bytes]) -> list[str]:
+    """Returns the parts of the state in which an unverified member differs from the oldest verified member.
+
+    `digests` has the JSON of `ReplicatedState.digests` for each of the `rows`, or is empty after a failed exchange.
+    """
+    if not digests:
+        return []
+    by_row = {row: json.loads(text) for row, text in zip(rows, digests, strict=True)}
+    verified, unverified = split_by_trust(rows)
+    if not verified:
+        return []
+    expected = by_row[max(verified, key=lambda row: row.age)]
+    names = set()
+    for row in find_differing(unverified, verified):
+        found = by_row[row]
+        names |= {name for name in expected.keys() | found.keys() if expected.get(name) != found.get(name)}
+    return sorted(names)

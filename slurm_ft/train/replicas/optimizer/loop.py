@@ -21,6 +21,7 @@ from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.on_save import on_save_by_default
 from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
 from slurm_ft.train.replicas.optimizer import early_end, old_results
+from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
@@ -77,6 +78,7 @@ class Loop:
         self._last_save: last_save.LastSave | None = None
         self._idle_iterations = 0  # in a row, without a vote
         self._bad_batches = 0  # at the current step
+        self._data_order = DataOrderCheck(optimizer.sync)
 
     def resume(self) -> None:
         """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
@@ -121,6 +123,7 @@ class Loop:
                 # A failed step gets the same batch again, unless that was the cause.
                 key = step, self._rank, self._bad_batches + self._idle_iterations
                 seed_all(self._seed, "step", *key, device=sync.state.device())
+                self._data_order.on_seeded()
             votes = sync.manager.syncs
 
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
@@ -161,6 +164,7 @@ class Loop:
                 f"the loop has not called the ReplicatedOptimizer's step() in {self._idle_iterations} iterations",
                 "each iteration is one training step, so accumulate gradients in an inner loop",
             )
+        self._data_order.end_iteration(step)
         next_step = sync.current_step()
         if next_step != step:
             self._bad_batches = 0

@@ -76,6 +76,13 @@ def _copy_to_host(state: State) -> Callable[[], State]:
     return lambda: map_tensors(lambda tensor: tensor.to(devices[tensor], copy=True), copied)
 
 
+def may_be_position(part: Stateful) -> bool:
+    """Returns whether an entry of `extra` may hold the position of the script's own data."""
+    if _is_scheduler(part) or isinstance(part, torch.amp.GradScaler):
+        return False
+    return not _has_float_tensors(part.state_dict())
+
+
 def _is_small(state: State) -> bool:
     values = list(leaves(state))
     return len(values) <= MAX_SMALL_VALUES and all(type(value) in SCALARS for value in values)

@@ -71,7 +71,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             torch's schedulers that are built on these optimizers are included without being listed.
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
         restores_data: Whether the script's data continues after a resume by itself, for example because it follows
-            from the step. This only silences the warning about a missing data position.
+            from the step. Otherwise `steps` refuses a new training that has neither a data position nor seeded batches.
 
     Raises:
         UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, several replicas have no
@@ -158,7 +158,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             folder: The directory or URL for the checkpoints. Defaults to `checkpoints` in the run folder, or without
                 slurm-ft in the working directory.
             seed: If given, each iteration begins by seeding torch, numpy and Python from it, the step and the data
-                parallel rank. Randomly drawn batches then do not repeat after a restart.
+                parallel rank. Batches that are drawn from these global generators then do not repeat after a restart.
             rank: That rank, counted across replicas. By default, it is taken from the model's DDP or FSDP.
 
         Raises:

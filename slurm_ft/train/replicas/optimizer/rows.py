@@ -25,6 +25,7 @@ class Row(NamedTuple):
     attachment: float = 0  # in bytes
     metrics: float = 0  # in bytes
     failed_writes: float = 0
+    digests: float = 0  # in bytes, of the parts that `digest` sums up
 
 
 def split_by_trust(rows: Sequence[Row]) -> tuple[list[Row], list[Row]]:

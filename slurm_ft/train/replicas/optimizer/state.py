@@ -225,9 +225,13 @@ class ReplicatedState(TrainingState):
         pairs = zip(self.optimizers, moments, strict=False)
         self._reserved = [allocate_moments(optimizer, dtypes) for optimizer, dtypes in pairs]
 
-    def digest(self) -> int:
-        """Returns a checksum of the parameters and `extra`. It waits for the device."""
-        return self._digest_of(list(leaves([self.optimized(), self.extra_state()])))
+    def digests(self) -> dict[str, float]:
+        """Returns a number for each part of the state, by the name that a message gives it. It waits for the device."""
+        values: State = {"the weights": self.optimized()}
+        values |= {f"extra[{name!r}]": state for name, state in self.extra_state().items()}
+        values["the scheduler"] = sorted(self.schedulers.state_dict().items())
+        checksums = {name: self._digest_of(list(leaves(value))) for name, value in values.items()}
+        return checksums | {"the learning rate": self.learning_rate()}
 
     def parameter_digest(self) -> int:
         """Returns a checksum of all parameters, including the frozen ones. It waits for the device."""

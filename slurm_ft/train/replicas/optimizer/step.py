@@ -101,6 +101,11 @@ class Step(abc.ABC):
         preview = self.active_preview()
         return self.state.data if preview is None else preview.data
 
+    def has_data_position(self) -> bool:
+        """Returns whether a loader, or by its own word the script, continues the data after a restart."""
+        has_loader = self.global_batch or self.stream is not None
+        return has_loader or self.script_restores_data or self.state.has_data_position()
+
     def clear_gradients(self) -> None:
         """Discards this replica's work on the step."""
         self.metrics.discard()

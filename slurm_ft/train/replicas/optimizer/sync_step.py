@@ -17,7 +17,9 @@ the reducer's lock, while the training thread is inside `backward()`.
 
 from __future__ import annotations
 
+import json
 import weakref
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -33,7 +35,7 @@ from slurm_ft.train.replicas.optimizer import blame
 from slurm_ft.train.replicas.optimizer.data_reports import DataReports
 from slurm_ft.train.replicas.optimizer.early_reduction import EarlyReduction
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
-from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust
+from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust, report_differences
 from slurm_ft.train.replicas.optimizer.initial_weights import InitialWeights
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview, peer_copy, shown_tensors
@@ -295,12 +297,14 @@ class SyncStep(Step):
         """
         # The digest costs a pass over the weights.
         compares_states = self._steady_steps <= 1 and self.member[1] > 1
+        digests = json.dumps(self.state.digests(), sort_keys=True).encode() if compares_states else b""
         metrics = self.metrics.encode()
         row = Row(
             batches=batches,
             age=NOT_UP_TO_DATE if self.jumped else 1 + self._heals.commits,
             unverified=self._heals.trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
-            digest=self.state.digest() if compares_states else 0,
+            digest=zlib.crc32(digests),
+            digests=len(digests),
             learning_rate=self.state.learning_rate(),
             attachment=attachment,
             metrics=len(metrics),
@@ -312,7 +316,7 @@ class SyncStep(Step):
             self._reducer.discard()
             self._sums = self._sum(row, flags)
         if not self.failed:
-            self._reject_differing_states()
+            self._reject_differing_states(digests)
             self.nonfinite = self._reject_unusable_gradients()
         self._metric_parts = self._gather(metrics, [other.metrics for other in self._sums.rows])
         self.applies = not self.failed
@@ -345,7 +349,7 @@ class SyncStep(Step):
     def _own_row(self) -> Row:
         return self._sums.rows[self.member[0]]
 
-    def _reject_differing_states(self) -> None:
+    def _reject_differing_states(self, digests: bytes) -> None:
         """Rejects the step if a restarted replica differs from the verified replicas.
 
         All members reach the same result. Raises UsageError if this replica is verified, but its learning rate differs
@@ -354,7 +358,9 @@ class SyncStep(Step):
         own = self._own_row
         verified, unverified = split_by_trust(self._sums.rows)
         if not self._heals.compare(own, verified, unverified):
-            self.manager.reject("a restarted replica differs from its peers, and is healed again")
+            rows = self._sums.rows
+            parts = self._gather(digests, [row.digests for row in rows])
+            self.manager.reject(report_differences([row for row in rows if row.digests], parts))
         if own in verified:
             check_learning_rate(own, verified, self._shown_step)
 

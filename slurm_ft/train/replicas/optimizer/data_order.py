@@ -1,0 +1,65 @@
+"""Refuses a new training whose loop would train its first batches again after each restart.
+
+A loop continues its data if it has a position that is restored, or draws from the generators that `seed` sets. The
+first step shows that, before any state exists that a restart could resume from. A later start only warns.
+"""
+
+from __future__ import annotations
+
+from slurm_ft.train.notices import warn
+from slurm_ft.train.replicas.optimizer.data_reports import NO_DATA_POSITION
+from slurm_ft.train.replicas.optimizer.partial_states import may_be_position
+from slurm_ft.train.replicas.optimizer.step import Step
+from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state.rng import random_states
+from slurm_ft.train.state.shards import State
+
+CAUSE = "the loop has no data position{}, so a restart would train the same batches again"
+NOTHING_DRAWN = " and draws nothing from the generators that `seed` sets"
+HINT = (
+    "load the data with GlobalBatchLoader or StreamLoader, or draw each batch from the global generator of torch, "
+    "numpy or Python within optimizer.steps(total, seed=...). If the batches follow from the step, or the script "
+    "restores their position itself, pass restores_data=True to ReplicatedOptimizer"
+)
+
+
+class DataOrderCheck:
+    """Watches the iterations of a loop until its step advances. All ranks of the replica call each method together."""
+
+    def __init__(self, sync: Step) -> None:
+        self._sync = sync
+        self._is_pending = RankInfo.from_environ().run is not None  # without slurm-ft, nothing restarts
+        self._seeded_states: State | None = None
+        # The generators of other accelerators cannot be read here.
+        self._has_drawn = sync.state.device().type not in ("cpu", "cuda")
+
+    def on_seeded(self) -> None:
+        if self._is_pending:
+            self._seeded_states = random_states()
+
+    def end_iteration(self, step: int) -> None:
+        """Judges the loop, if this iteration is the first that has advanced the step. It has begun at `step`."""
+        if not self._is_pending:
+            return
+        sync = self._sync
+        if sync.is_seeded:
+            self._has_drawn |= random_states() != self._seeded_states
+        if sync.current_step() == step:
+            return
+        self._is_pending = False
+        # With tensor or pipeline parallelism, one rank may load the data for the others.
+        continues_data = collectives.replica().any(self._continues_data())
+        if continues_data or collectives.replica().rank > 0:
+            return
+        is_new_training = step == 0 and sync.current_step() == 1
+        if is_new_training:
+            refusal.refuse(CAUSE.format(NOTHING_DRAWN if sync.is_seeded else ""), HINT)
+        warn("data_position", NO_DATA_POSITION)
+
+    def _continues_data(self) -> bool:
+        sync = self._sync
+        if sync.has_data_position() or (sync.is_seeded and self._has_drawn):
+            return True
+        return any(map(may_be_position, sync.state.extra.values()))

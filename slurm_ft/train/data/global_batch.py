@@ -42,7 +42,8 @@ class GlobalBatchLoader:
                 loss_fn(model(x), y).backward()
             optimizer.step()
 
-    The loader resets the gradients, and seeds the random number generators for each micro-batch.
+    The loader resets the gradients, and seeds the random number generators for each micro-batch. Do not read
+    ahead of it: `optimizer.step()` refuses the gradient of a backward pass that has come after the loop.
 
     It also handles DDP's `no_sync`, and keeps the gradients computed so far when a replica fails. Each epoch trains
     every example exactly once, and a batch may span two epochs. If you resume with another `global_batch_size`, the
@@ -91,6 +92,7 @@ class GlobalBatchLoader:
         if reserved := sorted(RESERVED_OPTIONS & options.keys()):
             raise UsageError(f"GlobalBatchLoader chooses the examples itself: remove {', '.join(reserved)}")
         self._sync = optimizer.sync
+        self._sync.order.watch_backward()
         self._plan = BatchPlan(self._sync, batch_size, global_batch_size, rank, ranks, info)
         self._shown_size: int | None = None  # what the script has last read
         ordering = {"the loader's seed": str(seed), "the loader's shuffle": str(shuffle)}
@@ -150,3 +152,4 @@ class GlobalBatchLoader:
         committed = yield from step.commit()
         self.trained = step.trained
         step.end(committed)
+        sync.order.on_loader_end()

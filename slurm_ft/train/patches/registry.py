@@ -240,6 +240,16 @@ PATCHES = {
         without="a scheduler outside `extra` starts over after a restart",
         required=True,
     ),
+    "backward_passes": _torch(
+        target="torch.autograd._engine_run_backward",
+        reason="Lets ReplicatedOptimizer and DiLoCo see whether a backward pass comes before or after their step.",
+        without="replicas clip their own gradients, and a late backward pass or update goes unnoticed",
+    ),
+    "clipping": _torch(
+        target="clip_grad_norm_, clip_grad_value_ and get_total_norm, and FSDP1's clip_grad_norm_",
+        reason="Lets ReplicatedOptimizer average the gradients of several replicas before they are clipped.",
+        without="replicas clip their own gradients, unless the script calls average_gradients() first",
+    ),
     "loss_scaling": _torch(
         target="GradScaler._lazy_init_scale_growth_tracker",
         reason="Tells the Manager of a torchft script that a loss scaler handles non-finite gradients.",

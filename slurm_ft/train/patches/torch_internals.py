@@ -39,6 +39,16 @@ def is_view(tensor: Any) -> bool:
     return tensor._base is not None
 
 
+def write_count(tensor: Any) -> int:
+    """Returns a number that grows with each operation that changes a tensor in place."""
+    return int(tensor._version)
+
+
+def memory_key(tensor: Any) -> tuple[int, int]:
+    """Returns what a dense tensor shares with its `detach()`. Unlike an address, that also tells empty ones apart."""
+    return tensor.untyped_storage()._cdata, tensor.storage_offset()
+
+
 def dtensor_shard(dtensor: Any) -> Any:
     """Returns the tensor object inside a DTensor. `to_local()` may return a new view of it."""
     return dtensor._local_tensor

@@ -125,6 +125,7 @@ class Loop:
                 seed_all(self._seed, "step", *key, device=sync.state.device())
                 self._data_order.on_seeded()
             votes = sync.manager.syncs
+            sync.order.on_iteration()
 
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
             with saver.runner.postponing() if saver else contextlib.nullcontext():

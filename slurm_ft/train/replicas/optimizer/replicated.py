@@ -72,6 +72,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
         restores_data: Whether the script's data continues after a resume by itself, for example because it follows
             from the step. Otherwise `steps` refuses a new training that has neither a data position nor seeded batches.
+        clips_average: Whether torch's `clip_grad_norm_`, `clip_grad_value_` and `get_total_norm` first average the
+            gradients across replicas, after which the step can have no further backward pass. If False, they see this
+            replica's own gradient until `average_gradients` is called.
 
     Raises:
         UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, several replicas have no
@@ -86,6 +89,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         manager: Manager | None = None,
         *,
         restores_data: bool = False,
+        clips_average: bool = True,
     ) -> None:
         _check_data_parallel(model)
         _check_only_instance(manager)
@@ -101,6 +105,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         kind = PlainStep if isinstance(chosen, LoneManager) else SyncStep
         self.sync: Step = kind(chosen, state, MissedEnd(chosen, self._checkpoints.load))
         self.sync.script_restores_data = restores_data
+        may_have_peers = manager is not None or RankInfo.from_environ().replicas > 1
+        if clips_average and may_have_peers:
+            self.sync.order.watch_clipping()
         self._graph_guard = GraphGuard()
         self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
         self._loaded = ""  # the path of the last `load`
@@ -194,6 +201,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         """Resets the gradients, like `torch.optim.Optimizer.zero_grad`."""
         self._check_outside_loader("zero_grad")
         self.optim.zero_grad(set_to_none)
+        self.sync.order.on_zero_grad()
 
     def step(self, closure: None = None) -> bool:
         """Averages the gradients across replicas, and applies them if the step commits.
@@ -211,6 +219,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if closure is not None:
             raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
         self._check_outside_loader("step")
+        self.sync.order.check_before_step()
         if not self.sync.is_concluded:
             self.sync.average()
         committed = self.sync.phase is StepPhase.COMMITTED
@@ -224,13 +233,18 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         return committed
 
     def average_gradients(self) -> None:
-        """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
+        """Averages the gradients across replicas ahead of `step`, for code of your own that reads or changes them.
+
+        torch's clipping functions and a GradScaler need no such call.
+        """
         self._check_outside_loader("average_gradients")
         if self.sync.is_concluded:
-            if self.sync.global_batch or self.sync.unscaled:  # the loader or unscale_() has averaged them
+            were_averaged_implicitly = self.sync.global_batch or self.sync.unscaled or self.sync.order.clip_has_averaged
+            if were_averaged_implicitly:
                 return
             self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
         self.sync.average()
+        self.sync.order.on_averaged()
 
     def average_metrics(self, **values: float | torch.Tensor) -> Mapping[str, float]:
         """Averages numbers across replicas along with this step's gradients. Call it next to the backward pass.
@@ -245,11 +259,12 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         Raises:
             UsageError: The gradients of this step have already been averaged.
         """
+        self.sync.order.end_skipped_step()
         is_outside_loader = self.sync.global_batch and self.sync.state.buffers is None
         if self.sync.is_concluded or is_outside_loader:
             raise UsageError(
                 "average_metrics() was called after the gradients had been averaged",
-                "call it next to backward(), and read its result after step()",
+                "call it next to backward() and before any clipping, and read its result after step()",
             )
         self.sync.metrics.add(values)
         return self.sync.metrics.means

@@ -41,6 +41,7 @@ class ReplicatedState(TrainingState):
         buffers: Set while a GlobalBatchLoader computes a step.
         ended_total: In a final model, the total of the `optimizer.steps` that has ended with it, maybe by a `break`.
         was_loaded: Whether it has come from a checkpoint.
+        checks_order: False if the training began with a release that lacked gradient_order.py.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class ReplicatedState(TrainingState):
         self.loss_scale = LossScale()
         self.schedulers = Schedulers(self._groups, lambda: list(self.extra.values()))
         self.data: State = {}
+        self.checks_order = True
         self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.buffers: StepBuffers | None = None
@@ -149,8 +151,13 @@ class ReplicatedState(TrainingState):
 
     def loop_state(self) -> State:
         """Returns the JSON values that a checkpoint needs besides the script's own objects."""
-        loop = {"data": self.data, "scaler": self.loss_scale.state_dict(), "ended_total": self.ended_total}
-        return loop | {"schedulers": self.schedulers.state_dict()}
+        return {
+            "checks_order": self.checks_order,
+            "data": self.data,
+            "scaler": self.loss_scale.state_dict(),
+            "schedulers": self.schedulers.state_dict(),
+            "ended_total": self.ended_total,
+        }
 
     @contextlib.contextmanager
     def marked_as_end(self, total: int | None) -> Iterator[None]:
@@ -166,6 +173,7 @@ class ReplicatedState(TrainingState):
         self.data = state.get("data", {})
         self.ended_total = state.get("ended_total")
         self._rollback = None
+        self.checks_order = state.get("checks_order", False)
         self.loss_scale.load_state_dict(state.get("scaler", {}))
         self.schedulers.load_state_dict(state.get("schedulers"))
         for sampler in self.samplers:

@@ -14,6 +14,7 @@ import torch
 
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
+from slurm_ft.train.replicas.optimizer.gradient_order import GradientOrder
 from slurm_ft.train.replicas.optimizer.metrics import Metrics
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.no_sync import SkippedSyncs
@@ -67,6 +68,7 @@ class Step(abc.ABC):
         self.missed_end = missed_end
         self.ddp = DataParallelRanks(state.model)
         self.skipped_syncs = SkippedSyncs(state.model, self.ddp)
+        self.order = GradientOrder(self)
         self.metrics = Metrics()
         self.failed_writes = FailedWrites()
         self.preview: Preview | None = None
@@ -176,6 +178,7 @@ class Step(abc.ABC):
 
     def finish(self) -> None:
         """Ends the step after the optimizer has applied it, or the script has skipped that."""
+        self.order.on_finish(self.phase is StepPhase.COMMITTED)
         self.phase = StepPhase.COMPUTING
         self.jumped = False
         self.unscaled = False

@@ -34,6 +34,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.later_optimizers import refuse_later_optimizers
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.sync_state import SyncEvent
 from slurm_ft.train.runtime import refusal
@@ -150,6 +151,8 @@ def _watch_unsynchronized(sync: Any, missing: set[torch.Tensor]) -> None:
 class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
     """A DiLoCo that retries a failed sync step instead of discarding the interval's work.
 
+    With several inner optimizers, pass the one that steps last. Another one that steps after it raises a UsageError.
+
     Args:
         *args: Passed to `torchft.local_sgd.DiLoCo`.
         **kwargs: Passed to `torchft.local_sgd.DiLoCo`.
@@ -165,6 +168,7 @@ class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
         _check_fragments(self)
         retry_failed_syncs(self)
         _sync_early_after_restart(self)
+        refuse_later_optimizers(self)
 
 
 class LocalSGD(upstream.LocalSGD):  # type: ignore[misc]

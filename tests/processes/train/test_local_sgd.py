@@ -19,6 +19,7 @@ torch = pytest.importorskip("torch")
 torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torchft")
 
 
+from slurm_ft.errors import UsageError  # noqa: E402
 from slurm_ft.node.rank_command import rank_argv  # noqa: E402
 from slurm_ft.train.replicas import fragment_sync, lighthouse, local_sgd, outsiders  # noqa: E402
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
@@ -427,3 +428,51 @@ def test_new_training_needs_a_fragment_for_each_trained_parameter(
 
     trained([], SYNC + 1, make)
     assert ("fragments lack 2 trained parameters" in str(refusals)) == is_refused
+
+
+def with_two_optimizers(kind: str, order: str, resumed_at: int = 0) -> torch.Tensor:
+    """Trains the `w`eight with the inner optimizer and the `b`ias with another, or `a`ll with the inner one.
+
+    The `o`ther model has an optimizer too, and `.` is a backward pass.
+    """
+    torch.manual_seed(0)
+    manager = Manager([])
+    manager.step = resumed_at
+    model = torch.nn.Linear(3, 1)
+    other = torch.nn.Linear(3, 1)
+    trained_by = {"a": model.parameters(), "w": [model.weight], "b": [model.bias], "o": other.parameters()}
+    optimizers = {name: torch.optim.SGD(parameters, lr=0.1) for name, parameters in trained_by.items()}
+    inner = optimizers["a" if "a" in order else "w"]
+    if kind == "LocalSGD":
+        sync = local_sgd.LocalSGD(manager, model, inner, SYNC)
+    else:
+        sync = local_sgd.DiLoCo(manager, [model], inner, torch.optim.SGD(model.parameters(), lr=0.7), SYNC)
+    with sync:
+        for action in order * SYNC:
+            if action == ".":
+                model.zero_grad()
+                model(torch.ones(3)).sum().backward()
+            else:
+                optimizers[action].step()
+    return model.bias.detach()
+
+
+def test_diloco_refuses_an_optimizer_that_would_lose_updates(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(UsageError, match="SGD steps after DiLoCo's inner optimizer"):
+        with_two_optimizers("DiLoCo", ".wb")
+    with_two_optimizers("DiLoCo", ".wb", resumed_at=1)
+    assert "warning: SGD steps after" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("kind", "order", "gain"),
+    [
+        ("DiLoCo", ".bwo", 0),
+        ("DiLoCo", ".w.b", -0.1 * (1 - 0.5 * 0.7)),
+        ("LocalSGD", ".bw", 0),
+        ("LocalSGD", ".wb", -0.1 * (1 - 0.5)),
+    ],
+)
+def test_second_optimizer_loses_no_update(kind: str, order: str, gain: float) -> None:
+    """An update that follows the sync step has the `gain` of not being scaled by it."""
+    torch.testing.assert_close(with_two_optimizers(kind, order), with_two_optimizers(kind, ".a") + gain)

@@ -12,7 +12,7 @@ import itertools
 import threading
 import weakref
 from collections.abc import Hashable, Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -21,14 +21,27 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import gradients
 from slurm_ft.train.patches.torch_internals import dtensor_shard, memory_key, write_count
-
-if TYPE_CHECKING:
-    from slurm_ft.train.replicas.optimizer.step import Step
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 
 OWN_CLIPPING = "To clip each replica's own gradient, pass clips_average=False to ReplicatedOptimizer"
 
 _watching_backward: weakref.WeakSet[GradientOrder] = weakref.WeakSet()
 _watching_clipping: weakref.WeakSet[GradientOrder] = weakref.WeakSet()
+
+
+class Step(Protocol):
+    """The part of step.py's Step that GradientOrder uses."""
+
+    state: ReplicatedState
+    global_batch: bool
+    loop_total: int | None
+
+    @property
+    def is_concluded(self) -> bool: ...
+
+    def average(self) -> None: ...
+
+    def finish(self) -> None: ...
 
 
 class GradientOrder:
@@ -42,7 +55,7 @@ class GradientOrder:
         self._step: Step = weakref.proxy(step)  # a cycle would keep the Manager alive
         self.clip_has_averaged = False
         self._clipped_last_step = False
-        self._iteration_has_step = False  # an iteration of `optimizer.steps` has committed its step
+        self._iteration_has_step = False  # an iteration of `optimizer.steps` has taken its step
         # The rest is about the current step.
         self._has_backward = False
         self._has_probed = False  # the script has taken a norm between two steps, as it seemed
@@ -93,8 +106,8 @@ class GradientOrder:
     def on_zero_grad(self) -> None:
         self._was_zeroed = True
 
-    def on_finish(self, committed: bool) -> None:
-        self._iteration_has_step = committed and self._step.loop_total is not None
+    def on_finish(self) -> None:
+        self._iteration_has_step = self._step.loop_total is not None
         self._has_probed = False
         self._clipped_last_step = self.clip_has_averaged
         self.clip_has_averaged = False

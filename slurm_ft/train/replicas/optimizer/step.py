@@ -178,7 +178,7 @@ class Step(abc.ABC):
 
     def finish(self) -> None:
         """Ends the step after the optimizer has applied it, or the script has skipped that."""
-        self.order.on_finish(self.phase is StepPhase.COMMITTED)
+        self.order.on_finish()
         self.phase = StepPhase.COMPUTING
         self.jumped = False
         self.unscaled = False

@@ -301,6 +301,9 @@ def draw_batches(source, seed):
     }
     if source == "sampler":
         draws[source] = functools.partial(next, iter(StepSampler(INPUTS, 1, optimizer)))
+    if source == "loader and dropout":
+        batches = iter(torch.utils.data.DataLoader(range(9), shuffle=True))
+        draws[source] = lambda: torch.dropout(next(batches).float(), 0.5, train=True)
     if source == "position in extra":
         optimizer.extra["position"] = GeneratorState(generator := random.Random(0))
         draws[source] = generator.random

@@ -43,13 +43,13 @@ def test_shards_and_keys_that_a_rank_has_added_come_back(start_run, tmp_path):
     assert run.join(run.start(workers.late_shards, tmp_path, replica=0, ranks=2)) == [0, 0], run.log(0)
 
 
-@pytest.mark.parametrize(("source", "seed"), [("own generator", 0), ("torch", None)])
+@pytest.mark.parametrize(("source", "seed"), [("own generator", 0), ("loader and dropout", 0), ("torch", None)])
 def test_a_loop_whose_batches_would_repeat_is_refused_after_its_first_step(start_run, source, seed):
     run = start_run(1)
     run.start(workers.draw_batches, source, seed, replica=0, ranks=2)
     run.agent.wait(lambda event: event["type"] in ("refused", "trained"))
     assert "no data position" in run.log(0) and "restores_data=True" in run.log(0)
-    assert ("draws nothing" in run.log(0)) == (seed is not None)
+    assert ("does not draw" in run.log(0)) == (seed is not None)
 
 
 @pytest.mark.parametrize(("source", "seed"), [("numpy", 0), ("sampler", None), ("position in extra", 0)])

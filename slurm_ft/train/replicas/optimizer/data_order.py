@@ -7,6 +7,7 @@ first step shows that, before any state exists that a restart could resume from.
 from __future__ import annotations
 
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.torch_internals import is_within_data_loader
 from slurm_ft.train.replicas.optimizer.data_reports import NO_DATA_POSITION
 from slurm_ft.train.replicas.optimizer.partial_states import may_be_position
 from slurm_ft.train.replicas.optimizer.step import Step
@@ -17,7 +18,7 @@ from slurm_ft.train.state.rng import random_states
 from slurm_ft.train.state.shards import State
 
 CAUSE = "the loop has no data position{}, so a restart would train the same batches again"
-NOTHING_DRAWN = " and draws nothing from the generators that `seed` sets"
+NOT_DRAWN = " and does not draw each batch from the generators that `seed` sets"
 HINT = (
     "load the data with GlobalBatchLoader or StreamLoader, or draw each batch from the global generator of torch, "
     "numpy or Python within optimizer.steps(total, seed=...). If the batches follow from the step, or the script "
@@ -55,11 +56,14 @@ class DataOrderCheck:
             return
         is_new_training = step == 0 and sync.current_step() == 1
         if is_new_training:
-            refusal.refuse(CAUSE.format(NOTHING_DRAWN if sync.is_seeded else ""), HINT)
+            refusal.refuse(CAUSE.format(NOT_DRAWN if sync.is_seeded else ""), HINT)
         warn("data_position", NO_DATA_POSITION)
 
     def _continues_data(self) -> bool:
         sync = self._sync
-        if sync.has_data_position() or (sync.is_seeded and self._has_drawn):
+        if sync.has_data_position():
+            return True
+        # Dropout draws too. A pass over a DataLoader that outlasts the iteration has drawn its order only once.
+        if sync.is_seeded and self._has_drawn and not is_within_data_loader():
             return True
         return any(map(may_be_position, sync.state.extra.values()))

@@ -102,7 +102,6 @@ class Loop:
     def iterate(self) -> Iterator[int]:
         """Yields the remaining steps, and then saves the final model."""
         sync = self._optimizer.sync
-        sync.state.restore_schedulers()
         saver = local_saver()
         saves_here = saver is not None and saver.used_by_script
         if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone
@@ -114,6 +113,7 @@ class Loop:
         if collectives.replica().rank == 0:
             progress.send("loop", has_left=False)
         sync.complete_preview()
+        sync.state.restore_schedulers()
         early_end.watch(sync, self._optimizer.save_after_early_end)
         while (step := sync.current_step()) < self._total:
             if sync.state.ended_total == self._total:  # it has loaded the final model of a loop with a `break`

@@ -89,6 +89,7 @@ LOST_NODES = "SLURM_FT_LOST_NODES"
 MESH_ID = "SLURM_FT_MESH_ID"
 MESH_RANK = "SLURM_FT_MESH_RANK"
 LOG_LEVEL = "SLURM_FT_LOG_LEVEL"
+SAME_BATCHES = "SLURM_FT_SAME_BATCHES"
 
 LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
 REPLICA_GROUP_ID = "REPLICA_GROUP_ID"
@@ -224,6 +225,7 @@ VARIABLES = (
         "`info`, `warning` or `error`",
     ),
     Variable(ADAPTERS, "user", "0 turns off the adapters for Trainer and Lightning; set by `--no-adapters`"),
+    Variable(SAME_BATCHES, "user", "1 lets replicas train the same batches, as in a test or a benchmark"),
     Variable(DEVCLUSTER, "user", "the directory of the devcluster (python -m slurm_ft.testing.devcluster)"),
     Variable("GPU_PLATFORM", "user", "restricts the native libraries: rocm, cuda or host"),
     Variable("SLURM_FT_NATIVE", "user", "at install: auto (build the native libraries if possible), required, off"),

@@ -47,6 +47,9 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("RUST_LOG", "error")
 
+# Many programs give all replicas one batch, so that their weights are those of plain PyTorch whoever fails.
+os.environ["SLURM_FT_SAME_BATCHES"] = "1"
+
 # No deadline, because a loaded machine is slow. No randomness, so that failures are reproducible.
 hypothesis.settings.register_profile("slurm-ft", deadline=None, max_examples=50, derandomize=True)
 hypothesis.settings.load_profile("slurm-ft")

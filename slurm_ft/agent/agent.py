@@ -495,7 +495,7 @@ class Agent:
                     self._socket.send(rank, message)
             case "confirmed":
                 self._spawn(self._confirm(message))
-            case "sync_advice" | "final_turn" | "load_final_model":
+            case "sync_advice" | "final_turn" | "load_final_model" | "resync":
                 self._socket.broadcast(message)
 
             # Injected faults

@@ -248,7 +248,7 @@ class ReportAggregator:
     def _on_weights(self, packet: Packet, origin: RankOrigin) -> None:
         if int(packet["step"]) % self._weight_period == 0:
             checksums = self._checksums.setdefault((int(packet["quorum_id"]), int(packet["step"])), {})
-            checksums[origin["rank"]] = _select(packet, "size", "whole", "norm", "sums")
+            checksums[origin["rank"]] = _select(packet, "size", "whole", "fragments", "norm", "sums")
 
     @property
     def _weight_period(self) -> int:

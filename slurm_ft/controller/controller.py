@@ -155,7 +155,14 @@ class Controller:
         self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
         self.liveness = LivenessMonitor(spec, supervisor, self.peers, self._prober, self._launcher.can_probe_hosts)
         self.checkpoints = CheckpointCoordinator(
-            self.paths, spec, supervisor, self.peers, self._clock, self.recorder.writer, hangs.all_ranks_wait
+            self.paths,
+            spec,
+            supervisor,
+            self.peers,
+            self._clock,
+            self.recorder.writer,
+            hangs.all_ranks_wait,
+            lambda: self.failures.divergence.equal_at,
         )
         self.layout = LayoutCheck(spec, supervisor)
 

@@ -157,6 +157,7 @@ class Dispatcher:
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
+            self.checkpoints.unverified.withdraw_suspect()
         elif report["type"] == "collective_timeout":
             self.failures.hang_reports.on_timeout(replica, report["attempt"])
         elif report["type"] == "positions":

@@ -29,7 +29,9 @@ from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes
+from slurm_ft.core.divergence import has_tolerated_differences
 from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.relaunch import REASONS, describe
 from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import STEP_EXISTS, State
@@ -191,7 +193,8 @@ class SessionStartup:
             steps=previous_start.get("steps", {}) | {str(replica.id): replica.step for replica in previous.replicas},
             saved_steps={str(owner): step for owner, step in previous.saved_steps.items()},
             tests_pairs=backend_of(spec.cluster).uses_slurm,
-            trained=previous.trained,
+            trained=previous.trained and previous.stop_reason is not Reason.SAME_BATCHES,  # that training is void
+            differed=has_tolerated_differences(previous),
             synced=previous.has_ever_synced,
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from slurm_ft import env
 from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
@@ -14,7 +15,9 @@ from slurm_ft.core.divergence import resume_source
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import Replica, State
+from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.run_folder.preserved import STARTED_OVER
 from slurm_ft.wire import protocol
@@ -23,6 +26,11 @@ MIN_COMMIT_INTERVAL = 0.25
 """Seconds between COMMITS events after an incident. The interval grows while the run is in a steady state."""
 SAME_BATCHES = "same_batches"
 """The key of a warning."""
+SAME_BATCHES_HINT = (
+    "Write `DistributedSampler(data, global_world_size(), global_rank())` and add `global_rank()` to the data's seeds, "
+    f"or use GlobalBatchLoader. If equal batches are intended, add `--env {env.SAME_BATCHES}=1`; "
+    "see `slurm-ft docs replicas data`"
+)
 
 
 class TrainingTracker:
@@ -159,17 +167,25 @@ class TrainingTracker:
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(report["key"], report["text"]))
 
     def _on_batch_digest(self, replica: int, report: protocol.BatchDigest) -> None:
-        """Warns once if two replicas train the same batches. Those of an earlier attempt may have been lost."""
+        """Responds to two replicas that train the same batches. Those of an earlier attempt may have been lost.
+
+        That ends a new run. Where it is less certain, or would strand a stored training, there is one warning.
+        """
         own = replica, report["attempt"]
         other, attempt = self._digests.get(report["digest"], own)
         self._digests[report["digest"]] = own
+        state = self._supervisor.state
         is_duplicate = other != replica and self._is_current(other, attempt)
-        if is_duplicate and SAME_BATCHES not in self.progress.warnings:
-            text = (
-                f"replicas {min(other, replica)} and {max(other, replica)} train the same batches, which wastes their "
-                "work: RANK, WORLD_SIZE and DistributedSampler cover only one replica. Use GlobalBatchLoader, or "
-                "divide and seed the data by slurm_ft.train.global_rank(); see `slurm-ft docs replicas data`"
-            )
+        if not is_duplicate or state.stop_reason is Reason.SAME_BATCHES:
+            return
+        text = (
+            f"replicas {min(other, replica)} and {max(other, replica)} train the same batches, which wastes their "
+            f"work: RANK, WORLD_SIZE and DistributedSampler cover only one replica. {SAME_BATCHES_HINT}"
+        )
+        can_stop = not state.is_mesh  # only its client ends a process mesh
+        if report.get("is_conclusive") and not state.trained_earlier and can_stop:
+            self._supervisor.record(Kind.STOP_REQUESTED, why=text, reason_code=Reason.SAME_BATCHES, code=EXIT_PERMANENT)
+        elif SAME_BATCHES not in self.progress.warnings:
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(SAME_BATCHES, text))
 
     def _on_quorum(self, replica: int, report: protocol.Quorum) -> None:

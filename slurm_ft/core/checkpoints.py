@@ -11,7 +11,7 @@ from itertools import islice, takewhile, zip_longest
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.request_ids import BY_REPLICA
+from slurm_ft.core.request_ids import BY_REPLICA, diverged_writers
 
 SHARED = -1
 """The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
@@ -155,6 +155,8 @@ class Index:
             return False
 
         checkpoint = Checkpoint.of(event)
+        if diverged_writers(checkpoint.id):  # only the user can tell which of these states is right
+            return False
         if event.kind is Kind.CHECKPOINT_ENDED:
             self._add(owner_of(event), checkpoint)
             if event.data.get("requested"):

@@ -40,6 +40,7 @@ from slurm_ft.core.actions import (
     TakeSpare,
 )
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.request_ids import diverged_writers
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, IN_PLACE, RANKS_RUN, Replica, RunState, State
 
@@ -261,6 +262,8 @@ def _close_save(now: float, state: RunState, save: saves.PendingSave) -> EndSave
 
 def _may_repeat_save(now: float, state: RunState, save: saves.PendingSave) -> bool:
     if not state.uses_torchft or state.training_is_finished:
+        return False
+    if diverged_writers(save.id):  # no other replica has these states
         return False
     move = state.moves.current
     if move is not None and move.id == save.id:

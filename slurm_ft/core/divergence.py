@@ -4,6 +4,10 @@ Ranks send fingerprints of their weights (train/runtime/monitors/weights.py). Th
 of the same quorum, where all ranks have applied the same gradients. In a sharded model, each rank is compared with the
 same rank of the other replicas; otherwise all ranks are compared. If a majority agrees, the others are outliers.
 Without a majority, all ranks are reported.
+
+By default, outliers restart and heal from the majority. Without a majority, two of the states are saved, and the run
+fails. controller/checkpoints/unverified.py withdraws the checkpoints that may hold wrong weights. A difference below
+DRIFT is no divergence: the replicas that have it copy a peer's state without a restart (train/replicas/resync.py).
 """
 
 from __future__ import annotations
@@ -11,11 +15,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 
 from slurm_ft.core.event_data import RankFailed, RecordEvent
 from slurm_ft.core.events import Kind
-from slurm_ft.core.reasons import Reason
+from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Divergence, RankId, Replica, RunState, State
 from slurm_ft.errors import EXIT_PERMANENT
@@ -26,42 +30,56 @@ TOLERANCE = 1e-6
 Replicas apply identical updates whatever their dtype, so this only has to cover the rounding of our float32 sums.
 One update is larger: 5e-5 for Adam at a learning rate of 1e-6 and weights of 0.02.
 """
+DRIFT = 1e-3
+"""The largest difference, relative to the weights' norm, that is put down to rounding, as on different GPU models.
+
+Weights in bfloat16 drift fastest, by about 1e-6 in one step. Rounding errors add up like a random walk, whereas a
+missing all-reduce moves the replicas apart by a part of each update.
+"""
+RESYNC_SECONDS = 600.0
+RESYNC_STEPS = 100
+"""Both must pass between two resynchronizations. Each costs a heal, and drift may be back at the next comparison."""
 WAIT = 10.0
 """Seconds to wait for the remaining fingerprints after the first one, in addition to one heartbeat interval."""
 
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """A summary of one rank's weights. `whole` means that the rank holds the entire model, not a shard."""
+    """A summary of one rank's weights. `whole` means that the rank holds the entire model, not a shard.
+
+    With DiLoCo, it covers the one of the model's `fragments` whose turn it is in that sync step.
+    """
 
     size: int
     whole: bool
     norm: float
     sums: tuple[float, ...]
+    fragments: int = 1
 
     @staticmethod
     def of(data: Mapping[str, Any]) -> Fingerprint:
         sums = tuple(map(float, data["sums"]))
-        return Fingerprint(int(data["size"]), bool(data["whole"]), float(data["norm"]), sums)
+        fragments = int(data.get("fragments") or 1)
+        return Fingerprint(int(data["size"]), bool(data["whole"]), float(data["norm"]), sums, fragments)
 
 
-def same_weights(a: Fingerprint, b: Fingerprint) -> bool:
-    """Returns whether two fingerprints match within rounding error. Two non-finite fingerprints match."""
+def same_weights(a: Fingerprint, b: Fingerprint, tolerance: float = TOLERANCE) -> bool:
+    """Returns whether two fingerprints match within `tolerance`. Two non-finite fingerprints match."""
     if not math.isfinite(a.norm) or not math.isfinite(b.norm):
         return math.isfinite(a.norm) == math.isfinite(b.norm)
     if a.sums == b.sums:  # fast path: this runs for thousands of ranks
         return True
     distance = math.sqrt(sum((x - y) ** 2 for x, y in zip(a.sums, b.sums, strict=True)) / max(1, len(a.sums)))
-    return distance <= TOLERANCE * max(a.norm, b.norm)
+    return distance <= tolerance * max(a.norm, b.norm)
 
 
-def compare(step: int, fingerprints: Mapping[RankId, Fingerprint]) -> Divergence | None:
+def compare(step: int, fingerprints: Mapping[RankId, Fingerprint], tolerance: float = TOLERANCE) -> Divergence | None:
     """Returns which ranks have diverged at a sync step, or None if none has."""
     outliers: set[RankId] = set()
     clear = True
     within = False
     for rank_ids in _comparable(fingerprints):
-        groups = _groups(rank_ids, fingerprints)
+        groups = _groups(rank_ids, fingerprints, tolerance)
         if len(groups) == 1:
             continue
         largest = max(groups, key=len)
@@ -95,12 +113,14 @@ def _comparable(fingerprints: Mapping[RankId, Fingerprint]) -> Iterable[Sequence
     return sets.values()
 
 
-def _groups(rank_ids: Sequence[RankId], fingerprints: Mapping[RankId, Fingerprint]) -> list[list[RankId]]:
+def _groups(
+    rank_ids: Sequence[RankId], fingerprints: Mapping[RankId, Fingerprint], tolerance: float
+) -> list[list[RankId]]:
     """Groups ranks whose fingerprints match."""
     groups: list[list[RankId]] = []
     for rank_id in rank_ids:
         for group in groups:
-            if same_weights(fingerprints[group[0]], fingerprints[rank_id]):
+            if same_weights(fingerprints[group[0]], fingerprints[rank_id], tolerance):
                 group.append(rank_id)
                 break
         else:
@@ -108,7 +128,33 @@ def _groups(rank_ids: Sequence[RankId], fingerprints: Mapping[RankId, Fingerprin
     return groups
 
 
-def _explains(known: Divergence, result: Divergence, fingerprints: Mapping[RankId, Fingerprint]) -> bool:
+def equal_replicas(fingerprints: Mapping[RankId, Fingerprint], tolerance: float) -> list[list[int]]:
+    """Groups the replicas that match rank for rank. The largest group is first, and then that with the lowest replica.
+
+    The ranks of one replica may differ from each other.
+    """
+    by_replica: dict[int, dict[int, Fingerprint]] = {}
+    for (replica, rank), fingerprint in sorted(fingerprints.items()):
+        by_replica.setdefault(replica, {})[rank] = fingerprint
+
+    def match(first: Mapping[int, Fingerprint], second: Mapping[int, Fingerprint]) -> bool:
+        pairs = ((first[rank], second[rank]) for rank in first.keys() & second.keys())
+        return all(same_weights(a, b, tolerance) for a, b in pairs if a.size == b.size)
+
+    groups: list[list[int]] = []
+    for replica, own in by_replica.items():
+        for group in groups:
+            if match(by_replica[group[0]], own):
+                group.append(replica)
+                break
+        else:
+            groups.append([replica])
+    return sorted(groups, key=len, reverse=True)
+
+
+def _explains(
+    known: Divergence, result: Divergence, fingerprints: Mapping[RankId, Fingerprint], tolerance: float
+) -> bool:
     """Returns whether `result` adds nothing to `known`.
 
     When healthy replicas leave, the rest can lose the majority against known outliers. They are not to blame for as
@@ -120,7 +166,7 @@ def _explains(known: Divergence, result: Divergence, fingerprints: Mapping[RankI
         return False
     cleared = {rank_id: fingerprint for rank_id, fingerprint in fingerprints.items() if not _is_blamed(rank_id, known)}
     blames_cleared_ranks = any(rank_id in cleared for rank_id in result.odd)
-    return blames_cleared_ranks and compare(result.step, cleared) is None
+    return blames_cleared_ranks and compare(result.step, cleared, tolerance) is None
 
 
 def _is_blamed(rank_id: RankId, known: Divergence) -> bool:
@@ -131,20 +177,27 @@ def _is_blamed(rank_id: RankId, known: Divergence) -> bool:
     return replica in known.replicas
 
 
-class Comparison:
-    """Collects fingerprints and reports when the weights diverge or become equal again.
+@dataclass(frozen=True)
+class Sample:
+    """The fingerprints of one sync step. It `is_complete` unless a replica that has committed that step is missing."""
 
-    Comparisons run in order of (quorum, sync step). Fingerprints older than the last comparison are dropped, because
-    the replica may have healed since. A comparison waits up to `wait` seconds for missing ranks. `equal_at` is the
-    latest sync step at which all compared ranks matched.
+    step: int
+    fingerprints: Mapping[RankId, Fingerprint]
+    is_complete: bool
+
+
+class Samples:
+    """Collects the fingerprints of each sync step.
+
+    Samples are taken in order of (quorum, sync step). Fingerprints older than the last one are dropped, because the
+    replica may have healed since. A sample waits up to `wait` seconds for missing ranks.
     """
 
     def __init__(self, wait: float = WAIT) -> None:
         self._wait = wait
         # For each (quorum, sync step): when its first fingerprint arrived, and those that have so far.
         self._open: dict[tuple[int, int], tuple[float, dict[RankId, Fingerprint]]] = {}
-        self._last = (-1, -1)  # the (quorum, sync step) that was compared last
-        self.equal_at: int | None = None
+        self._last = (-1, -1)  # the (quorum, sync step) that was taken last
 
     def __bool__(self) -> bool:
         return bool(self._open)
@@ -159,45 +212,33 @@ class Comparison:
         fingerprints.update({(replica, int(rank)): Fingerprint.of(data) for rank, data in ranks.items()})
         return len(fingerprints)
 
-    def poll(self, running: Collection[RankId], known: Divergence | None, now: float) -> Divergence | None:
-        """Runs the comparisons that are due, and returns the first result that differs from `known`, or None.
+    def drop_all(self) -> None:
+        self._open = {}
 
-        Outliers are named only if all `running` ranks have reported.
-        """
+    def take(self, running: Collection[Replica], now: float) -> Sample | None:
+        """Returns the oldest sample of several ranks that all `running` replicas have reported, or that is overdue."""
         for key, (since, fingerprints) in sorted(self._open.items()):
-            is_complete = len(fingerprints) >= len(running) and fingerprints.keys() >= set(running)
-            if now - since < self._wait and not is_complete:
+            missing = [replica for replica in running if not _has_reported(replica, fingerprints)]
+            if missing and now - since < self._wait:
                 continue
             self._last = key
             self._open = {other: data for other, data in self._open.items() if other > key}
             if len(fingerprints) < 2:
                 continue
             _, step = key
-            change = self._find_change(step, fingerprints, known, is_complete)
-            if change is not None:
-                return change
+            reporters = {number for number, _ in fingerprints}
+            # A replica that is starting or evaluating has no vote. It would only side with its next donor.
+            lacks_member = any(replica.sync_steps > step or replica.id in reporters for replica in missing)
+            return Sample(step, fingerprints, is_complete=not lacks_member)
         return None
 
-    def _find_change(
-        self, step: int, fingerprints: dict[RankId, Fingerprint], known: Divergence | None, is_complete: bool
-    ) -> Divergence | None:
-        """Compares the fingerprints of one sync step. Returns None if the result adds nothing to `known`."""
-        result = compare(step, fingerprints)
-        if result is None:
-            self.equal_at = step
-            if known and fingerprints.keys() >= set(known.odd):  # the outliers took part, so they have healed
-                return Divergence(step, odd=(), clear=True, within=False, equal_at=step)
-            return None
-        if is_complete:
-            if known and _explains(known, result, fingerprints):
-                return None
-            return replace(result, equal_at=self.equal_at)
-        if known is None:  # the missing ranks might change the majority, so nobody is blamed
-            return replace(result, odd=tuple(sorted(fingerprints)), clear=False, equal_at=self.equal_at)
-        return None
+
+def _has_reported(replica: Replica, fingerprints: Mapping[RankId, Fingerprint]) -> bool:
+    return all((replica.id, rank) in fingerprints for rank in range(replica.ranks))
 
 
 MAX_NAMES = 4
+MANUAL = "`slurm-ft docs how-it-works weight-consistency`"
 
 
 def active_divergence(state: RunState) -> Divergence | None:
@@ -224,25 +265,35 @@ def sync_warnings(state: RunState) -> tuple[str, ...]:
     if state.separate and not state.uses_torchft:
         hosts = sum(len(replica.hosts) for replica in state.replicas)
         result.append(describe_separate(len(state.replicas), hosts))
-    if state.divergence:
+    if state.divergence and (state.has_diverged or state.ended is None):
         result.append(state.divergence.what)
     return tuple(result)
 
 
-def choose_response(state: RunState, divergence: Divergence, on_divergence: str) -> str:
-    """Returns `note`, `heal` or `stop`, following `--on-divergence`.
+def has_tolerated_differences(state: RunState) -> bool:
+    """Returns whether this job or an earlier one has trained on with replicas of which no majority agreed."""
+    found = state.divergence
+    is_tolerated = found is not None and found.then == "note" and not found.clear and len(found.replicas) > 1
+    return is_tolerated or state.differed_earlier
 
-    Healing needs a majority and a healthy replica; otherwise it falls back to `note`.
-    """
-    if not divergence.odd:
+
+def choose_response(state: RunState, divergence: Divergence, sample: Sample, on_divergence: str) -> str:
+    """Returns the value of `Divergence.then`, following `--on-divergence`."""
+    if on_divergence != "heal":
+        return on_divergence
+    if not sample.is_complete:
+        return "wait"
+    # Ranks that differ alike in all replicas may hold their own experts, and no replica has anything better to offer.
+    if len(equal_replicas(sample.fingerprints, DRIFT)) == 1:
         return "note"
-    healthy = [
-        replica.id for replica in state.replicas if replica.state in RANKS_RUN and replica.id not in divergence.replicas
-    ]
-    can_heal = divergence.clear and healthy
-    if on_divergence == "heal" and not can_heal:
-        return "note"
-    return on_divergence
+    if not divergence.clear:
+        return "note" if state.differed_earlier else "stop"  # the script may rely on that, and must still resume
+
+    if state.training_is_finished or state.writes.final_writer:
+        writers = {0, *state.writes.final_writer.values()}  # scripts write their own files in replica 0
+        return "note" if writers.isdisjoint(divergence.replicas) else "stop"
+    has_donor = any(replica.state in RANKS_RUN and replica.id not in divergence.replicas for replica in state.replicas)
+    return "heal" if has_donor else "stop"
 
 
 def describe(state: RunState, divergence: Divergence) -> str:
@@ -302,11 +353,24 @@ def describe_separate(replicas: int, hosts: int) -> str:
     )
 
 
+class Ranks(Protocol):
+    """What the detector may ask of running ranks."""
+
+    def resynchronize(self, replica: Replica) -> None:
+        """Has the replica copy a peer's state, without a restart."""
+
+    def save_both(self, first: int, second: int, why: str) -> None:
+        """Has two replicas each save their own state."""
+
+
 class DivergenceDetector:
-    """Compares the weights of a run and records the results as events.
+    """Compares the weights of a run, records the results as events, and responds to them.
 
     `rank_log` returns the log path for (replica, attempt, rank). `every` is the heartbeat interval in seconds. `state`
-    returns the state of the run, and `record` records an event.
+    returns the state of the run, and `record` records an event. Without `ranks`, it only reports what it finds.
+
+    Attributes:
+        equal_at: The latest sync step at which the weights were compared, and had not diverged.
     """
 
     def __init__(
@@ -316,50 +380,116 @@ class DivergenceDetector:
         every: float,
         state: Callable[[], RunState],
         record: RecordEvent,
+        ranks: Ranks | None = None,
     ) -> None:
         self._rank_log = rank_log
-        self._on_divergence = spec.policy.on_divergence
+        self._on_divergence = spec.policy.on_divergence if ranks else "note"
+        self._tolerance = TOLERANCE if self._on_divergence == "note" else DRIFT  # `note` resynchronizes nothing
         self._state = state
         self._record = record
-        self._comparison = Comparison(WAIT + every)
-
-    @property
-    def equal_at(self) -> int | None:
-        """The latest sync step at which the weights were compared and equal."""
-        return self._comparison.equal_at
-
-    @equal_at.setter
-    def equal_at(self, step: int | None) -> None:
-        self._comparison.equal_at = step
+        self._ranks = ranks
+        self._samples = Samples(WAIT + every)
+        self._resynchronized: tuple[float, int] | None = None  # the last time, and its sync step
+        self.equal_at: int | None = None
 
     def add(self, replica: int, message: Mapping[str, Any], now: float) -> None:
         """Adds a node's fingerprints, and compares at once if all ranks have reported. `now` is monotonic time."""
         replicas = self._state().replicas
-        if self._comparison.add(replica, message, now) == len(replicas) * replicas[replica].ranks:
+        failure = replicas[replica].current_failure
+        if failure is not None and failure.diverged:  # they would be held against its next attempt
+            return
+        if self._samples.add(replica, message, now) == len(replicas) * replicas[replica].ranks:
             self.check(now)
 
     def check(self, now: float) -> None:
         """Runs the comparisons that are complete or have timed out."""
-        if not self._comparison:
+        while self._samples:
+            state = self._state()
+            sample = self._samples.take([replica for replica in state.replicas if replica.state in RANKS_RUN], now)
+            if sample is None or state.stop_reason in WRONG_TRAINING:
+                return
+            result = compare(sample.step, sample.fingerprints, self._tolerance)
+            if result is None:
+                self._on_equal(state, sample, now)
+            else:
+                self._on_different(state, sample, result)
+
+    def _on_equal(self, state: RunState, sample: Sample, now: float) -> None:
+        if not sample.is_complete:  # the missing replica may be the one that differs
             return
-        state = self._state()
-        running = [
-            (replica.id, rank)
-            for replica in state.replicas
-            if replica.state in RANKS_RUN
-            for rank in range(replica.ranks)
-        ]
-        result = self._comparison.poll(running, active_divergence(state), now)
-        if result is None or state.stop:
+        fragments = max(fingerprint.fragments for fingerprint in sample.fingerprints.values())
+        if sample.step >= fragments - 1:  # only that far back has each fragment had its turn since
+            self.equal_at = sample.step - (fragments - 1)
+        known = active_divergence(state)
+        if known is None:
+            self._resynchronize_drift(state, sample, now)
             return
-        response = choose_response(state, result, self._on_divergence)
-        what = describe(state, result)
-        self._record(Kind.WEIGHTS, **{**asdict(result), "what": what}, then=response)
-        if response == "stop":  # no checkpoint: it is unknown which weights are right
-            self._record(Kind.STOP_REQUESTED, why=what, reason_code=Reason.OTHER, code=EXIT_PERMANENT)
+        has_outliers = sample.fingerprints.keys() >= set(known.odd)
+        has_counterpart = known.within or len({replica for replica, _ in sample.fingerprints}) > 1
+        is_same_fragment = (sample.step - known.step) % fragments == 0
+        if has_outliers and has_counterpart and (is_same_fragment or known.then == "heal"):
+            self._report(state, Divergence(sample.step, odd=(), clear=True, within=False), "note")
+
+    def _resynchronize_drift(self, state: RunState, sample: Sample, now: float) -> None:
+        """Has the replicas that differ slightly from the largest group copy a peer's state."""
+        may_interrupt = self._on_divergence != "note" and not state.stop and not state.training_is_finished
+        if self._ranks is None or not may_interrupt:
+            return
+        if self._resynchronized is not None:
+            then, step = self._resynchronized
+            if now - then < RESYNC_SECONDS or sample.step - step < RESYNC_STEPS:
+                return
+        _, *others = equal_replicas(sample.fingerprints, TOLERANCE)
+        drifted = sorted(number for group in others for number in group)
+        if not drifted:
+            return
+        self._resynchronized = now, sample.step
+        names = _join_names([f"replica {number}" for number in drifted])
+        text = f"resynchronizing {names}: the weights have drifted by less than {DRIFT:.1%} at sync step {sample.step}"
+        self._record(Kind.NOTE, text=text)
+        for number in drifted:
+            self._ranks.resynchronize(state.replicas[number])
+
+    def _on_different(self, state: RunState, sample: Sample, result: Divergence) -> None:
+        known = active_divergence(state)
+        if not sample.is_complete:
+            if known is not None:
+                return
+            # The missing ranks might change the majority, so nobody is blamed.
+            result = replace(result, odd=tuple(sorted(sample.fingerprints)), clear=False)
+        response = choose_response(state, result, sample, self._on_divergence)
+        if known is not None and _explains(known, result, sample.fingerprints, self._tolerance):
+            # An outlier that has healed and diverged again needs another response, as does one that was awaited.
+            was_noted = known.then == "note"
+            is_old_news = was_noted and (response == "note" or not known.covers(result))
+            if is_old_news:
+                return
+
+        what = self._report(state, result, response)
+        if response == "stop":
+            self._stop(state, sample, what, has_majority=result.clear)
         elif response == "heal":
+            self._samples.drop_all()  # they hold the same weights again
             for number in result.replicas:
                 self._restart(state.replicas[number], result)
+
+    def _report(self, state: RunState, result: Divergence, response: str) -> str:
+        """Records the result of a comparison, and returns its message."""
+        result = replace(result, equal_at=self.equal_at, then=response)
+        what = describe(state, result)
+        self._record(Kind.WEIGHTS, **{**asdict(result), "what": what})
+        return what
+
+    def _stop(self, state: RunState, sample: Sample, what: str, has_majority: bool) -> None:
+        """Ends the run without an ordinary checkpoint, because it is unknown which weights are right."""
+        why = what
+        if self._ranks is not None and self._on_divergence == "heal":
+            obstacle = "no replica is left to heal from" if has_majority else "no majority can heal them"
+            why += f", and {obstacle}; see {MANUAL}"
+            first, second, *_ = (group[0] for group in equal_replicas(sample.fingerprints, DRIFT))
+            if state.running:
+                self._ranks.save_both(first, second, "to keep both states")
+        self._record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.DIVERGED, code=EXIT_PERMANENT)
 
     def _restart(self, replica: Replica, divergence: Divergence) -> None:
         """Records a failure of a diverged replica, so that it restarts and heals from a peer."""

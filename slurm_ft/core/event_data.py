@@ -140,6 +140,7 @@ class CheckpointWrite(TypedDict, total=False):
     since: float  # the earliest Unix time at which the write may have begun
     requested: bool
     seconds: float
+    sync_steps: int  # in the state that it holds, with several torchft replicas
     behind: bool  # the writer had fallen behind its peers, and one of them has saved a later step
 
 

@@ -20,4 +20,10 @@ class Reason(StrEnum):
     RELAUNCH = "relaunch"  # the run starts again with another layout
     UNPROTECTED = "unprotected"  # --require-protection, and a restart would start over
     REFUSED = "refused"  # a rank has found that it would not continue the same training
+    DIVERGED = "diverged"  # the replicas have different weights, and cannot be healed
+    SAME_BATCHES = "same_batches"  # the replicas of a new run train the same data
     OTHER = "other"
+
+
+WRONG_TRAINING = frozenset({Reason.DIVERGED, Reason.SAME_BATCHES})
+"""A stop for these reasons overrides any other, and fails the run even if its replicas finish."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from slurm_ft.core import blame, holders, missing_nodes, network_faults, results
 from slurm_ft.core.actions import EndRun
-from slurm_ft.core.reasons import Reason
+from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.timeouts import heartbeat_interval
@@ -168,6 +168,8 @@ def _may_have_committed(replica: Replica, state: RunState) -> bool:
 
 def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a run whose replicas are all in a final state."""
+    if state.stop_reason in WRONG_TRAINING:
+        return EndRun(state.stop_code, state.stop, state.stop_reason)
     done = [replica for replica in state.replicas if replica.state is State.DONE]
     if done:
         if missing := results.why_missing(state):
@@ -287,6 +289,8 @@ def _describe_finished(state: RunState, done: list[Replica]) -> str:
             why += f"; {holders.describe_repetition(replica.id, 'has trained', replica.repeated_steps)}"
     if _may_lack_files_of_first(state):
         why += f"; {FIRST_UNFINISHED}"
+    if state.divergence and state.has_diverged:
+        why += f"; warning: {state.divergence.what}"
     return why
 
 

@@ -234,8 +234,9 @@ class Policy:
         hang_after: The minimum time without progress after which a replica counts as hung. 0 disables hang detection.
         requeue: Resume in a requeued job after the time limit, a preemption or the loss of nodes.
         lighthouse: Settings of torchft's quorum server.
-        on_divergence: The response to diverged weights. `note` logs a warning, `heal` restarts the replicas that differ
-            from the majority so that they copy a peer's weights, and `stop` ends the run.
+        on_divergence: The response to diverged weights. `heal` restarts the replicas that differ from the majority so
+            that they copy a peer's weights. Without a majority, it saves two of the states and ends the run. `stop`
+            always ends the run, and `note` only reports it as unhealthy.
         slow_after: Report a node as a straggler after it has been slow for this long. 0 disables detection.
         replace_slow: Replace a straggler with a spare node.
         save_every: The checkpoint interval: a duration (`"30m"`), a number of steps (`"500"`) or `"off"`. Empty leaves
@@ -283,7 +284,7 @@ class Policy:
     hang_after: float = 300.0
     requeue: bool = True
     lighthouse: Lighthouse = Lighthouse()
-    on_divergence: str = "note"
+    on_divergence: str = "heal"
     slow_after: float = 60.0
     replace_slow: bool = False
     save_every: str = ""

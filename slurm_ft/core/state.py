@@ -459,6 +459,7 @@ class Divergence:
         within: Whether ranks of the same replica differ although they should not.
         equal_at: The last sync step at which the weights were equal, if any.
         what: The message for the user.
+        then: The response: `note`, `heal`, `stop`, or `wait` for a comparison of all replicas.
     """
 
     step: int
@@ -467,6 +468,7 @@ class Divergence:
     within: bool
     equal_at: int | None = None
     what: str = ""
+    then: str = "note"
 
     @property
     def replicas(self) -> tuple[int, ...]:
@@ -504,6 +506,8 @@ class RunState:
         slow: Current and former stragglers.
         saved_steps: The training step of each owner's last ordinary checkpoint, of this job or an earlier one.
         trained: A replica has made progress, in this job or an earlier one.
+        trained_earlier: One has in an earlier job, which this job resumes.
+        differed_earlier: An earlier job has gone on with replicas of which no majority agreed.
         removed: Nodes that Slurm has removed from the job.
         faulty: Nodes that had a hardware error or were found bad in an earlier job.
         giving_up: The controller itself decided to stop, because the run cannot recover.
@@ -554,6 +558,8 @@ class RunState:
     writes: Writes = field(default_factory=Writes)
     saved_steps: Mapping[int, int] = field(default_factory=dict)
     trained: bool = False
+    trained_earlier: bool = False
+    differed_earlier: bool = False
     removed: frozenset[str] = frozenset()
     faulty: frozenset[str] = frozenset()
     giving_up: bool = False
@@ -596,6 +602,11 @@ class RunState:
     def is_one_training(self) -> bool:
         """Whether the steps and the checkpoints of any replica are those of all."""
         return self.uses_torchft or bool(self.roles)
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether weights differ that are, or may become, the result. Those of a restarted outlier are gone."""
+        return self.divergence is not None and self.divergence.then != "heal"
 
     @property
     def has_ever_synced(self) -> bool:

@@ -32,7 +32,7 @@ from slurm_ft.core.checkpoints import owner_of
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
-from slurm_ft.core.reasons import Reason
+from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.replica_transitions import (
     MESH_TRANSITIONS,
     TRANSITIONS,
@@ -91,6 +91,8 @@ def _run_started(_: RunState, event: Event) -> RunState:
         spares=tuple(data.get("spares", ())),
         saved_steps={int(owner): step for owner, step in data.get("saved_steps", {}).items()},
         trained=bool(data.get("trained")),
+        trained_earlier=bool(data.get("trained")),
+        differed_earlier=bool(data.get("differed")),
         faulty=frozenset(data.get("bad_hosts", ())),
         is_mesh=bool(data.get("mesh")),
         synced_earlier=bool(data.get("synced")),
@@ -132,9 +134,11 @@ def _overrides_stop(state: RunState, stop: Event) -> bool:
     """Returns whether a stop request replaces the stop in progress.
 
     The first request wins, except that a user's stop overrides a stop that would requeue the job, and a preemption
-    explains a stop that a signal has begun.
+    explains a stop that a signal has begun. A wrong training must be neither requeued nor taken for merely stopped.
     """
     reason = get_reason(stop.data)
+    if reason in WRONG_TRAINING:
+        return state.stop_reason not in WRONG_TRAINING
     cancels_recovery = state.stop_reason is Reason.NODES_LOST and int(stop.data["code"]) > 128  # scancel or Ctrl-C
     is_by_user = reason is Reason.USER_STOP or cancels_recovery
     if is_by_user and state.stop_code == EXIT_TRY_AGAIN:
@@ -208,6 +212,7 @@ def _weights(state: RunState, event: Event) -> RunState:
         within=bool(data["within"]),
         equal_at=data["equal_at"],
         what=data["what"],
+        then=str(data.get("then", "note")),
     )
     return replace(state, divergence=divergence)
 

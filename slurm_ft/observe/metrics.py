@@ -120,7 +120,7 @@ class RunMetrics:
             state = read_json(self._paths.state)
         run_status = self._read_status(now, status.from_state(state))
         alive = liveness.is_alive(self._paths, run_status, now)
-        yield from _of_run(run_status, alive)
+        yield from _of_run(run_status, alive, self._ledger.state.has_diverged)
         yield from _of_training(run_status, self._ledger)
         yield from _of_incidents(self._ledger.incidents.all)
         yield from _recoveries(self._ledger.incidents.all)
@@ -139,21 +139,21 @@ class RunMetrics:
         return runs.with_name(run_status, self._paths)
 
 
-def is_healthy(run_status: RunStatus, alive: bool | None) -> bool:
-    """Returns whether all replicas train without warnings, or the run exited with code 0 and a finite loss.
+def is_healthy(run_status: RunStatus, alive: bool | None, has_diverged: bool = False) -> bool:
+    """Returns whether all replicas train without warnings, or the run exited with code 0, a finite loss and one model.
 
     `alive` comes from `liveness.is_alive`, and is None while the status is recent.
     """
     if run_status.ended is not None:
-        return run_status.ended == 0 and not run_status.bad_loss
+        return run_status.ended == 0 and not run_status.bad_loss and not has_diverged
     replicas = all(status.color(row.state) == "good" for row in run_status.replicas)
     return alive is None and run_status.state() == "RUNNING" and replicas and not run_status.problems
 
 
-def _of_run(run_status: RunStatus, alive: bool | None) -> Iterator[Sample]:
+def _of_run(run_status: RunStatus, alive: bool | None, has_diverged: bool) -> Iterator[Sample]:
     labels = {"name": run_status.name, "job_id": run_status.job_id, "cluster": run_status.cluster}
     yield Sample("slurm_ft_run_info", labels, 1)
-    yield Sample("slurm_ft_run_well", {}, is_healthy(run_status, alive))
+    yield Sample("slurm_ft_run_well", {}, is_healthy(run_status, alive, has_diverged))
     current = run_status.state(alive).partition(":")[0]
     yield from (Sample("slurm_ft_run_state", {"state": state}, state == current) for state in RUN_STATES)
     if run_status.t is not None:

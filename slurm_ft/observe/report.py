@@ -103,6 +103,7 @@ class Report:
         resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
         transfers: The state transfers between replicas, with their bytes, rate and transport.
         out_of_sync: Whether the replicas have diverged weights or train separate models.
+        has_diverged: Whether they have diverged weights, and were not healed.
         nonfinite: The nodes that had non-finite gradients in the latest job.
         skipped: The batches that failures kept from being trained, or None without torchft.
         jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
@@ -127,6 +128,7 @@ class Report:
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
     transfers: tuple[Transfer, ...] = ()
     out_of_sync: bool = False
+    has_diverged: bool = False
     nonfinite: tuple[NonFinite, ...] = ()
     skipped: Skipped | None = None
     jit_checkpoints: tuple[Event, ...] = ()
@@ -200,6 +202,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         end_reason=ledger.end_reason,
         advice=tuple(advise(ledger, goodput, status)),
         out_of_sync=bool(sync_warnings(ledger.state)),
+        has_diverged=ledger.state.has_diverged,
         nonfinite=tuple(ledger.state.nonfinite.values()),
         unfit=ledger.state.unhealthy_nodes,
         checkpoints=ledger.checkpoints.results(),

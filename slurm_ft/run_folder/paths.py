@@ -27,6 +27,7 @@ excluded.json               the nodes that the run has excluded from each job, w
 saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
 snapshots_off               why the ranks take no snapshots, written by the controller after an OOM kill
 jit/                        just-in-time checkpoints and stored snapshots (unless --jit-dir is given)
+diverged/                   the states of two replicas with different weights (train/recovery/diverged_states.py)
 holdings/<r>/               the lock files and shared memory that running ranks hold
 preserved/<r>/              the checkpoints of a program that started over (preserved.py)
 retries/<r>-<x>/            what the `checkpoint` method of a submitit function returned (submitit_plugin/retry.py)

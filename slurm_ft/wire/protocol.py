@@ -657,6 +657,12 @@ class FinalTurn(_Message):
     turn: Turn
 
 
+class Resync(_Message):
+    """Tells a replica whose weights have drifted to copy a peer's state. See train/replicas/resync.py."""
+
+    type: Literal["resync"]
+
+
 class LoadFinalModel(_Message):
     """Tells replica 0 that its peers have finished the training. See `core.state.FinalModel`."""
 
@@ -720,6 +726,7 @@ Command = (
     | Confirmed
     | FinalTurn
     | LoadFinalModel
+    | Resync
     | SyncAdvice
     | Assign
     | WriteJit
@@ -796,6 +803,7 @@ RankCommand = (
     | RankConfirmed
     | FinalTurn
     | LoadFinalModel
+    | Resync
     | SyncAdvice
     | RankFault
     | RankKeeper

@@ -185,6 +185,7 @@ class BatchDigest(_Packet):
     """Identifies the data of a few consecutive steps; see train/replicas/batch_digests.py."""
 
     digest: str
+    is_conclusive: bool  # it covers all that the model was given, in the first steps of a training
 
 
 class DataMode(_Packet):
@@ -292,6 +293,7 @@ class WeightSample(_Packet):
     step: int
     size: int
     whole: bool
+    fragments: int
 
 
 class Weights(WeightSample):
@@ -334,6 +336,7 @@ class CheckpointPart(_Packet):
     error: NotRequired[str]
     model: NotRequired[str]
     overwritten: NotRequired[bool]  # a state that is not finite has replaced the checkpoint at `path`
+    sync_steps: NotRequired[int]  # that the rank had committed when it began; 0 without torchft
 
 
 class Checkpoint(CheckpointPart):

@@ -46,6 +46,7 @@ def distribute(model: nn.Sequential, wrapper: str) -> nn.Module:
 
 
 def main(wrapper: str) -> None:
+    os.environ["SLURM_FT_SAME_BATCHES"] = "1"  # only the time matters
     recording.place_rank()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl")

@@ -31,7 +31,7 @@ class CheckpointIndex:
     """The run's checkpoints.
 
     `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all. `flush_events` waits briefly
-    for the event log, and is called in a thread.
+    for the event log, and is called in a thread. `spared` returns a checkpoint that must stay even if it is old.
     """
 
     def __init__(
@@ -41,6 +41,7 @@ class CheckpointIndex:
         keep: Callable[[], int],
         note: Callable[[str], None],
         flush_events: Callable[[], object],
+        spared: Callable[[], Checkpoint | None] = lambda: None,
     ) -> None:
         self._paths = paths
         self._flush_events = flush_events
@@ -52,7 +53,7 @@ class CheckpointIndex:
         self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
         self._last_resort = ""  # the content with which a full disk was last handled
         self._used = False  # whether this session has changed the index
-        self._retention = Retention(paths, self.index, state, keep, note, on_deleted=self._stale.set)
+        self._retention = Retention(paths, self.index, state, keep, note, on_deleted=self._stale.set, spared=spared)
 
     def observe(self, event: Event, publish: bool = True) -> None:
         self._retention.observe(event)
@@ -91,6 +92,11 @@ class CheckpointIndex:
             await self._published.wait()
             self._published.clear()
             await self._retention.delete_old(self._listed)
+
+    def prune_if_released(self) -> None:
+        """Deletes an old checkpoint that was spared, once it no longer is."""
+        if self._retention.has_released:
+            self._published.set()
 
     async def close(self) -> None:
         """Finishes pending writes and deletions after `publish` and `prune` were cancelled."""

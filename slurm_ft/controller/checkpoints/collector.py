@@ -15,6 +15,7 @@ from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, ju
 from slurm_ft.core.checkpoints import MAX_OPEN
 from slurm_ft.core.event_data import CheckpointWrite, RecordEvent
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.request_ids import diverged_writers
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import CheckpointReport, Heartbeat, Packet
 
@@ -164,6 +165,10 @@ class Collector:
         has_outcome = data["complete"] or data["error"]
         if has_outcome or announced or expected:
             requested = state.save is not None and state.save.id.startswith(first["id"])  # see BY_REPLICA
+            if diverged_writers(first["id"]):  # the end of the request would name only one of the two paths
+                requested = False
+            if len(state.replicas) == 1:  # there is nothing to compare it with
+                data.pop("sync_steps")
             data |= {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
             data["behind"] = write.peers_were_ahead and not data["final"] and self._peer_saved_later(replica, data)
             self._record(Kind.CHECKPOINT_ENDED, replica, **_without_empty(data))
@@ -200,6 +205,7 @@ def _combine(write: _Write, results: Sequence[Packet]) -> CheckpointWrite:
         model=reported.get("model", ""),
         format=reported.get("format", ""),
         overwritten=reported.get("overwritten", False),
+        sync_steps=reported.get("sync_steps", 0),
         files=sorted({path for result in results for path in result.get("files", ())}),
         complete=completion is Completion.COMPLETE,
         error=error,

@@ -12,9 +12,10 @@ from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.hung_writes import HungWrites
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.controller.checkpoints.stalled_writes import StalledWrites
+from slurm_ft.controller.checkpoints.unverified import UnverifiedCheckpoints
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.checkpoints import Checkpoint, Index
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica
@@ -33,13 +34,17 @@ class CheckpointCoordinator:
         clock: Clock,
         events: EventWriter,
         waits_for_quorum: Callable[[Replica], bool],
+        weights_equal_at: Callable[[], int | None],
     ) -> None:
         self._keep_saves = spec.policy.keep_saves
         self._state = supervisor.get_state
         self._clock = clock
         self._collector = Collector(self._state, supervisor.record)
         flush_events = partial(events.flush, FLUSH_TIMEOUT)
-        self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note, flush_events)
+        self.catalog = CheckpointIndex(
+            paths, self._state, self._retention_count, supervisor.note, flush_events, self._spared
+        )
+        self.unverified = UnverifiedCheckpoints(supervisor, self.catalog.index, weights_equal_at)
         self._hung_writes = HungWrites(spec.policy, self.catalog.index, supervisor.record, supervisor.note)
         self.stalled = StalledWrites(spec.policy, self.catalog.index, supervisor, waits_for_quorum)
         self._schedule = Schedule(
@@ -60,6 +65,7 @@ class CheckpointCoordinator:
             self.catalog.observe(event)
             self._collector.observe(event)
             self._schedule.observe(event)
+            self.unverified.observe(event)
 
     def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
         self._collector.heartbeat(peer.replica, peer.index, message)
@@ -68,11 +74,17 @@ class CheckpointCoordinator:
 
     def on_report(self, peer: Peer, report: protocol.CheckpointReport, torchft: bool) -> None:
         self._collector.report(peer.replica, peer.index, report, torchft, self._clock())
+        self.unverified.withdraw_suspect()
 
     def request_if_due(self) -> None:
+        self.unverified.withdraw_suspect()
+        self.catalog.prune_if_released()
         self._hung_writes.check(self._state(), self._clock())
         self.stalled.check(self._clock())
         self._schedule.tick(self._state(), self._collector.defaults, self._clock())
+
+    def _spared(self) -> Checkpoint | None:
+        return self.unverified.newest_verified()
 
     def _retention_count(self) -> int:
         return self._keep_saves if self._keep_saves >= 0 else int(self._collector.defaults.get("keep", 0))

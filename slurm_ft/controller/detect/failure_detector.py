@@ -9,6 +9,7 @@ from typing import Unpack
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.detect.activity import Activities
 from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.diverged_ranks import DivergedRanks
 from slurm_ft.controller.detect.evaluations import Evaluations
 from slurm_ft.controller.detect.hang_reports import HangReports
 from slurm_ft.controller.detect.links import LinkMonitor
@@ -57,7 +58,8 @@ class FailureDetector:
         get_state = supervisor.get_state
         record = supervisor.record
         interval = peers.heartbeat_interval
-        self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record)
+        ranks = DivergedRanks(spec.policy, supervisor, peers)
+        self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record, ranks)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self.hang_reports = HangReports(paths, supervisor, peers)
         self.votes = FailedVotes()

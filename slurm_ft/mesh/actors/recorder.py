@@ -54,9 +54,8 @@ class MeshRecorder:
         hangs = HangDetector(0.0, 1)  # it is never consulted
         self._training = TrainingTracker(self._events, files.recorder, hangs, self._clock)
         files.recorder.observers.append(self._training.observe)
-        spec = replace(files.spec, policy=replace(mesh_state.policy, on_divergence="warn"))
         state = self._events.get_state
-        self._weights = DivergenceDetector(mesh_state.paths.rank_log, spec, HEARTBEAT, state, self.record)
+        self._weights = DivergenceDetector(mesh_state.paths.rank_log, files.spec, HEARTBEAT, state, self.record)
         self._earlier_attempts: dict[int, int] = {}  # those of a replica's finished trainings
         self._left_behind: dict[int, str] = {}  # with the reason
         self._start(session)

@@ -44,6 +44,8 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         return answer("bad", "No, its loss is not a number", status.bad_loss[0])
     if status.ended is not None:
         detail = "; ".join(story.outcome_lines(status, why))
+        if status.ended == 0 and data.has_diverged:
+            return answer("bad", "No, its replicas ended with different weights", status.notes[0])
         if status.ended == 0:
             return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
         if status.ended == EXIT_TRY_AGAIN:

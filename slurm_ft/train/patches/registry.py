@@ -263,7 +263,7 @@ PATCHES = {
     "model_inputs": _torch(
         target="Module.__call__ and _BaseDataLoaderIter.__next__",
         reason="With several replicas, observes the batches of a few steps. It is removed before each forward pass.",
-        without="replicas that train the same batches get no warning",
+        without="replicas that train the same batches go unnoticed",
     ),
     "subclasses": _torchft(
         target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.recovery.flushing import flush_checkpoint
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import managers, progress
 from slurm_ft.util.files import absolute
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ class PendingCheckpoint:
         self.format = ""  # if set, retention deletes only the files of this format
         self.overwritten = False  # a state that is not finite has replaced what was at the path
         self.all_ranks = all_ranks  # False if only the ranks that accept requests take part
+        self._sync_steps = managers.sync_steps()
         self._finished = False
 
     def use_titan_format(self) -> None:
@@ -154,6 +155,7 @@ class PendingCheckpoint:
             files=[full] if name and self.removable else [],
             format="dcp" if full in self.writes else self.format,
             overwritten=self.overwritten,
+            sync_steps=self._sync_steps,
         )
         if channel := progress.channel():
             channel.flush()  # the process may be about to exit

@@ -17,6 +17,8 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
+from slurm_ft.core.request_ids import diverged_writers
+from slurm_ft.train.recovery import diverged_states
 from slurm_ft.train.recovery.finite_check import has_diverged
 from slurm_ft.train.recovery.own_checkpoints import OwnCheckpoints
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
@@ -119,12 +121,15 @@ class Saver:
         return self._start_answer(save)
 
     def _start_answer(self, save: DueSave) -> bool:
-        """Opens the checkpoint for a request. Returns False if that has failed, because the state is not finite."""
+        """Opens the checkpoint for a request. Returns False if it has been answered without the script."""
         self._requests.drop_periodic()
         self._requests.mark_answered(save.request)
         pending = PendingCheckpoint(
             save.request, save.step, own=False, final=False, removable=True, all_ranks=save.all_ranks
         )
+        if diverged_writers(save.request):
+            diverged_states.answer(pending)
+            return False
         if self._schedule.replica_has_diverged():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False

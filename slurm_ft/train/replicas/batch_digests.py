@@ -3,17 +3,24 @@
 Gradients and losses would not show that: they differ with dropout and with a GPU's order of summation, and a replica
 that starts late trains the same batches at other steps. So a digest covers the model's inputs in consecutive steps.
 Random augmentation changes those too, so the labels from a DataLoader get a digest of their own.
+
+Equal digests only cause a warning, unless they are *conclusive*. Those end a new run, so they must not match for
+different data. They are taken right after a training's first commit, and cover all arguments of the model together with
+the DataLoader's batch: replicas may pass the same coordinates or noise, and have different targets.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 from collections import defaultdict
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
+from slurm_ft import env
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.model_inputs import NextForward, tensors_in
 from slurm_ft.train.runtime import progress
@@ -35,13 +42,19 @@ class BatchDigests:
         self._most_members = 0
         self._steps_left = 0
         self._step = 0
+        self._first_steps_left = 0  # of those that follow the training's first commit
         self._forward = NextForward()
         self._history: defaultdict[str, list[str]] = defaultdict(list)
 
-    def on_commit(self, members: int) -> None:
-        """Starts to observe the next steps, if this commit had more members than any before."""
-        if members <= self._most_members:
+    def on_commit(self, members: int, is_first: bool) -> None:
+        """Starts to observe the next steps, if this commit had more members than any before.
+
+        `is_first` says that it was the training's first, and not only this rank's.
+        """
+        if members <= self._most_members or os.environ.get(env.SAME_BATCHES) == "1":
             return
+        if is_first and members > 1:
+            self._first_steps_left = OBSERVED_STEPS + 1
         self._most_members = members
         info = RankInfo.from_environ()
         is_observed = info.replicas > 1 and info.rank < OBSERVED_RANKS
@@ -61,6 +74,7 @@ class BatchDigests:
         with contextlib.suppress(Exception):  # a batch can hold anything, and must still be trained
             self._report()
         self._forward = NextForward()
+        self._first_steps_left = max(0, self._first_steps_left - 1)
         if self._steps_left:
             self._steps_left -= 1
             self._forward.start()
@@ -71,19 +85,42 @@ class BatchDigests:
         inputs = [tensor for tensor in tensors_in(self._forward.inputs) if tensor.numel() > 1]
         if not inputs:
             return
-        self._add("inputs", inputs)
+        parts = {"inputs": [_sample(tensor) for tensor in inputs]}
         for index, tensor in enumerate(tensors_in(self._forward.batch)):
             has_one_per_example = tensor.numel() == len(inputs[0])  # not if the script takes its share of the batch
             if has_one_per_example and len(tensor.unique()) >= MIN_DIFFERENT_LABELS:
-                self._add(f"labels {index}", [tensor])
+                parts[f"labels {index}"] = [_sample(tensor)]
+        digests = {part: self._add(part, values) for part, values in parts.items()}
 
-    def _add(self, part: str, tensors: list[torch.Tensor]) -> None:
-        """Adds this step's value of one part of the batch, and reports the digest of its last few steps."""
-        values = [tensor.detach().flatten()[:VALUES_PER_TENSOR].tolist() for tensor in tensors]
+        arguments = tree_leaves(self._forward.inputs)
+        if self._first_steps_left and all(map(_is_readable, arguments)):
+            leaves = filter(_is_readable, arguments + tree_leaves(self._forward.batch))
+            whole = self._add("whole", [_sample(leaf) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves])
+            if whole and digests["inputs"]:  # it goes first, so that no warning precedes the error
+                progress.send("batch_digest", digest=f"whole {whole}", is_conclusive=True)
+        for digest in filter(None, digests.values()):
+            progress.send("batch_digest", digest=digest, is_conclusive=False)
+
+    def _add(self, part: str, values: list[Any]) -> str | None:
+        """Adds this step's values of one part of the batch. Returns the digest of its last few steps, if they differ.
+
+        What repeats, such as a mask or positions, is not the data.
+        """
         self._history[part].append(_digest(values))
         recent = self._history[part][-STEPS_PER_DIGEST:]
-        if len(set(recent)) == STEPS_PER_DIGEST:  # what repeats, such as a mask or positions, is not the data
-            progress.send("batch_digest", digest=_digest(recent))
+        return _digest(recent) if len(set(recent)) == STEPS_PER_DIGEST else None
+
+
+def _is_readable(leaf: Any) -> bool:
+    """Returns False for an object, such as a graph, whose data a digest would miss."""
+    return leaf is None or type(leaf) in (torch.Tensor, bool, int, float, str)
+
+
+def _sample(tensor: torch.Tensor) -> list[Any]:
+    """Returns values from all over a tensor, whose beginning may be padding or a shared prompt."""
+    stride = tensor.numel() // VALUES_PER_TENSOR | 1  # an even one may hit the same column of each row
+    values: list[Any] = tensor.detach().flatten()[::stride].tolist()
+    return values
 
 
 def _digest(values: list[Any]) -> str:

@@ -35,7 +35,7 @@ from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import fencing, lighthouse, outsiders, state_checks, survivors, work_time
+from slurm_ft.train.replicas import fencing, lighthouse, outsiders, resync, state_checks, survivors, work_time
 from slurm_ft.train.replicas.batch_digests import BatchDigests
 from slurm_ft.train.replicas.default_transport import default_transport, open_directory
 from slurm_ft.train.replicas.failed_syncs import FailedSyncs
@@ -168,6 +168,7 @@ class Manager(ManagerBase):
         if watched := survivors.watched(self):
             self._watch_collectives(watched, directory)
         self._heal_barrier = HealBarrier(self, self._watchdog)
+        self._resync = resync.ResyncRequest(self._view.rank)
         torchft_patches.log_first_error_only(self)
         if self.joining:
             self.on_sync_event(SyncEvent.FELL_BEHIND)
@@ -338,6 +339,11 @@ class Manager(ManagerBase):
         Call it once, before the first training step.
         """
         self._view.transport.into = self._view.full_state_dict
+
+    def write_own_state(self, folder: str) -> None:
+        """Writes what a peer would heal from, as one file of `torch.save` for each rank. It is not for scripts."""
+        os.makedirs(folder, exist_ok=True)
+        torch.save(self._view.full_state_dict(), f"{folder}/rank-{self._view.rank}.pt")
 
     @property
     def joining(self) -> bool:
@@ -688,6 +694,8 @@ class Manager(ManagerBase):
             raise self.sync_step_state.fatal_error
         self._reject_nonfinite_gradients()
         self.fail_step_if_peer_aborted()
+        if self.errored() is None and self._resync.take(self.last_quorum):  # after the last collective
+            self.reject(resync.REASON)
 
         # torchft commits if the quorum has enough replicas, and no rank of this replica has recorded an error.
         # A quorum that lacks a replica may also need the controller's confirmation (fencing.py).
@@ -735,7 +743,7 @@ class Manager(ManagerBase):
         """Tells the parts of this Manager that the vote is over."""
         self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
-            self._digests.on_commit(len(self.members))
+            self._digests.on_commit(len(self.members), is_first=self.current_step() == 1)
         if not self.committed:
             self._catch_up.on_failed_vote()
         if self._watchdog is not None:

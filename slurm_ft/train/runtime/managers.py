@@ -44,3 +44,23 @@ def link_failed() -> bool:
 def catching_up() -> bool:
     """Returns whether this replica has joined a running training, and does not have its state yet."""
     return any(getattr(manager, "catching_up", False) for manager in list(_managers))
+
+
+def sync_steps() -> int:
+    """Returns the number of sync steps in this rank's state, or 0 without torchft."""
+    return max((int(manager.current_step()) for manager in list(_managers)), default=0)
+
+
+def parameters_by_fragment() -> list[list[Any]]:
+    """Returns the parameters of each fragment of the DiLoCo that is training, or nothing without one."""
+    intervals = (getattr(manager, "interval", None) for manager in list(_managers))
+    return next((interval.parameters_by_fragment() for interval in intervals if interval is not None), [])
+
+
+def write_own_state(folder: str) -> None:
+    """Writes this rank's part of its replica's state, if possible in a format that the script can load."""
+    writers = [optimizer._write_own_state for optimizer in list(replicated_optimizers)]
+    writers += [manager.write_own_state for manager in list(_managers) if hasattr(manager, "write_own_state")]
+    if not writers:
+        raise RuntimeError("the program has no Manager of slurm-ft's")
+    writers[0](folder)

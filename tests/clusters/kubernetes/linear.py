@@ -23,6 +23,7 @@ def train_step(model, optimizer, step):
 def main():
     from slurm_ft.train import ReplicatedOptimizer, last_save, on_save, report
 
+    os.environ["SLURM_FT_SAME_BATCHES"] = "1"  # a pod does not inherit it from the test
     torch.distributed.init_process_group()
     model, plain = build()
     optimizer = ReplicatedOptimizer(model, plain)

@@ -54,7 +54,8 @@ load("corpus")
 
 def environment() -> dict[str, str]:
     """Returns os.environ without the variables of an enclosing run or job."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
+    own = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
+    return own | {"SLURM_FT_SAME_BATCHES": "1"}  # see tests/conftest.py
 
 
 def run_command(argv: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:

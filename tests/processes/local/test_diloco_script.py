@@ -21,6 +21,7 @@ KILL_STEP = 50
 
 def train(run: Run, steps: int) -> None:
     (run.folder / "steps").write_text(str(steps))
+    run.environment.pop("SLURM_FT_SAME_BATCHES", None)  # a template must not need it
     # With this minimum the survivor waits, so the killed replica misses exactly one interval.
     run.start("--replicas=2", "--ranks-per-node=2", "--min-replicas=2", command=(PYTHON, str(PROGRAM), str(KILL_STEP)))
 

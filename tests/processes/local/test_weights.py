@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.train import last_save
 from slurm_ft.util.files import write_json
+from tests.processes.local import replicated
 from tests.processes.local.running import Run
 from tests.support.requirements import needs_torchft
 from tests.support.waiting import WaitTimeout
@@ -52,7 +54,7 @@ def corrupt_weights(run: Run) -> None:
 @pytest.mark.long
 def test_outlier_among_three_replicas_is_reported_with_its_node(run: Run) -> None:
     """The script uses only torchft's classes."""
-    train(run, "--stock", "--sick=2-0", options=("--replicas=3",))
+    train(run, "--stock", "--sick=2-0", options=("--replicas=3", "--on-divergence=note"))
     corrupt_weights(run)
     event = verdict(run)
     run.finish()
@@ -105,7 +107,7 @@ def test_legitimate_differences_are_not_reported(run: Run, parallelism: str) -> 
 
 def test_diverged_shard_is_detected(run: Run) -> None:
     """Each FSDP rank is compared with the ranks of other replicas that hold the same shard."""
-    train(run, "--way=fsdp", "--sick=1-1", options=("--replicas=2", "--ranks-per-node=2"))
+    train(run, "--way=fsdp", "--sick=1-1", options=("--replicas=2", "--ranks-per-node=2", "--on-divergence=note"))
     corrupt_weights(run)
     event = verdict(run)
     assert (event.data["odd"], event.data["clear"], event.data["within"]) == ([[0, 1], [1, 1]], False, False)
@@ -113,9 +115,8 @@ def test_diverged_shard_is_detected(run: Run) -> None:
     assert run.ended()[0] == 143
 
 
-def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
-    options = ("--replicas=3", "--on-divergence=heal")
-    train(run, "--sick=2-0", options=options)
+def test_outlier_is_restarted(run: Run) -> None:
+    train(run, "--sick=2-0", options=("--replicas=3",))
     corrupt_weights(run)
     verdict(run, count=2)
     run.finish()
@@ -124,6 +125,70 @@ def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
     assert (diverged.data["odd"], diverged.data["then"], equal.data["odd"]) == ([[2, 0]], "heal", [])
     assert [run.attempts(replica) for replica in range(3)] == [[(1, "")], [(1, "")], [(1, ""), (2, "in place")]]
     assert len(final_weights(run, [1, 1, 2])) == 1
+
+
+CORRUPTS_AFTER_STEP_12 = """
+import gc, torch
+import slurm_ft.train.runtime.monitors.weights
+
+slurm_ft.train.runtime.monitors.weights.MAX_OVERHEAD = 1.0
+
+def after_step(step):
+    if step == 12 and REPLICA == 0 and ATTEMPT == 1:
+        (model,) = (each for each in gc.get_objects() if type(each) is torch.nn.Linear)
+        model.bias.data += 1.0
+"""
+
+
+def test_without_a_majority_both_states_are_saved_and_the_sound_one_is_resumed(run: Run) -> None:
+    options = ("--replicas=2", "--min-replicas=2", "--save-every=4", "--keep-saves=1")
+    replicated.start(run, *options, hooks=CORRUPTS_AFTER_STEP_12)
+    code, why = run.ended()
+    assert code == 93
+    assert "have different weights" in why
+    for replica in range(2):
+        (state,) = (run.paths.root / "diverged" / f"replica-{replica}").iterdir()
+        assert (state / ".metadata").exists()
+    sound = last_save(run.paths.root)
+    assert sound is not None
+    replicated.assert_trained(sound.path, sound.step)
+
+    replicated.start(run, *options, steps=16)
+    assert run.ended()[0] == 0
+    replicated.assert_trained(run.folder / "final", 16)
+
+
+DIVERGING_TITAN = """
+import os
+
+import narrow_llama
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+
+def corrupt(optimizer, *_):
+    if os.environ["REPLICA_GROUP_ID"] == "1":
+        optimizer.param_groups[0]["params"][0].data.add_(1.0)
+
+
+def config():
+    register_optimizer_step_post_hook(corrupt)
+    return narrow_llama.debugmodel()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["per-step", "diloco"])
+def test_titan_saves_both_states(run: Run, mode: str) -> None:
+    pytest.importorskip("torchtitan")
+    (run.folder / "diverging.py").write_text(DIVERGING_TITAN)
+    folders = [run.folder, Path(__file__).parents[1] / "train", run.environment.get("PYTHONPATH", "")]
+    run.environment["PYTHONPATH"] = ":".join(map(str, folders))
+    interval = ("--sync-steps=4",) if mode == "diloco" else ()
+    command = ("titan", f"--mode={mode}", *interval, "--steps=100000", "--config=diverging:config")
+    run.start("--replicas=2", "--min-replicas=2", command=command)
+    assert run.ended()[0] == 93
+    assert len(list(run.paths.root.glob("diverged/replica-*/step-*/rank-0.pt"))) == 2
+    assert last_save(run.paths.root) is None
 
 
 def test_on_divergence_stop_ends_the_run(run: Run) -> None:

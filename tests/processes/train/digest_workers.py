@@ -2,6 +2,7 @@
 
 import itertools
 import os
+from types import SimpleNamespace
 from unittest import mock
 
 import torch
@@ -66,7 +67,28 @@ def sparse(model, replica):
     return (model(x.to_sparse()) for x, _ in loader(replica, 2))
 
 
-def digests(loop, replica):
+def same_coordinates(model, replica):
+    coordinates = loader().dataset.tensors[0]
+    targets = loader(shard=replica).dataset.tensors[0]
+    return (model(x) - y for x, y in DataLoader(TensorDataset(coordinates, targets), 8))
+
+
+def shared_prefix(model, replica):
+    prefixes = torch.Generator().manual_seed(0)
+    for x, _ in loader(replica, 2):
+        yield model(torch.cat([torch.randn(1100, 4, generator=prefixes), x.repeat(100, 1)]))
+
+
+def opaque_data(model, replica):
+    class Denoiser(torch.nn.ModuleList):
+        def forward(self, graph, noise):
+            return self[0](graph.x + noise)
+
+    noise = seed_plus_rank(lambda x: x, replica)
+    return (Denoiser([model])(SimpleNamespace(x=x), next(noise)) for x in torch.randn(12, 8, 4))
+
+
+def digests(loop, replica, is_first=True):
     os.environ["NUM_REPLICA_GROUPS"] = "2"
     torch.manual_seed(replica)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout())
@@ -76,18 +98,21 @@ def digests(loop, replica):
     with mock.patch.object(batch_digests, "progress") as progress:
         for output in itertools.islice(loop(model, replica), 12):
             output.sum().backward()
-            observer.on_commit(2)
+            observer.on_commit(2, is_first)
             optimizer.step()
     assert torch.nn.Module.__call__ is original
-    return {call.kwargs["digest"] for call in progress.send.call_args_list}
+    return {(call.kwargs["digest"], call.kwargs["is_conclusive"]) for call in progress.send.call_args_list}
 
 
-def compare(name, are_same):
+def compare(name, expected, is_first=True, is_allowed=False):
+    os.environ["SLURM_FT_SAME_BATCHES"] = str(int(is_allowed))
     loop = globals()[name]
-    assert bool(digests(loop, 0) & digests(loop, 1)) == are_same
+    matches = [is_conclusive for _, is_conclusive in digests(loop, 0) & digests(loop, 1, is_first)]
+    assert expected == ("refusal" if any(matches) else "warning" if matches else "nothing")
 
 
 def compiled():
+    del os.environ["SLURM_FT_SAME_BATCHES"]
     graphs = []
 
     def backend(graph, inputs):

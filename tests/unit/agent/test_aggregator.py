@@ -227,7 +227,7 @@ def test_attempt_without_commits_reaches_steady_state(monkeypatch: pytest.Monkey
     assert not aggregator.batching, "the first commit is not batched"
 
 
-CHECKSUMS = {"size": 9, "whole": False, "norm": 1.0, "sums": [0.5]}
+CHECKSUMS = {"size": 9, "whole": False, "fragments": 1, "norm": 1.0, "sums": [0.5]}
 
 
 def test_weight_checksums_are_merged_and_sampled(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 from collections.abc import Mapping
@@ -14,16 +15,18 @@ import pytest
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core import divergence
-from slurm_ft.core.divergence import WAIT, Comparison, Fingerprint, compare
-from slurm_ft.core.events import Kind
+from slurm_ft.core.divergence import WAIT, DivergenceDetector, Fingerprint, compare
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Divergence, RankId, Replica, RunState, State
+from slurm_ft.core.transitions import observe
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import report, runs, status
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.runtime.monitors.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.support.histories import History, write_run
 
@@ -85,18 +88,39 @@ def message(step: int, fingerprint: Fingerprint, quorum: int = 1) -> dict[str, o
     return {"quorum_id": quorum, "step": step, "ranks": {"0": vars(fingerprint)}}
 
 
-RUNNING = [(0, 0), (1, 0), (2, 0)]
+class Comparison:
+    """A detector that only reports. All replicas have committed every step, and `known` has been found before."""
+
+    def __init__(self, replicas: int = 3, ranks: int = 1, known: Divergence | None = None) -> None:
+        members = (Replica(i, (f"node{i}",), ranks, State.TRAINING, committed=99) for i in range(replicas))
+        self.state = RunState(tuple(members), divergence=known)
+        self._events: list[Event] = []
+        spec = RunSpec("run", ReplicaSpec(("true",)), replicas)
+        self.detector = DivergenceDetector(print, spec, 0.0, lambda: self.state, self._record)
+        self.add = self.detector.add
+
+    def _record(self, kind: Kind, **data: Any) -> None:
+        self._events.append(Event(0.0, kind, None, data))
+        self.state = observe(self.state, self._events[-1])
+
+    def leave(self, replica: int) -> None:
+        self.state = self.state.with_replica(replace(self.state.replicas[replica], state=State.PENDING))
+
+    def poll(self, now: float) -> list[tuple[int, tuple[RankId, ...], bool]]:
+        """Returns the step, the outliers and `clear` of each result since the last call."""
+        self.detector.check(now)
+        events, self._events = self._events, []
+        return [(event.data["step"], event.data["odd"], event.data["clear"]) for event in events]
 
 
 def test_comparison_waits_for_running_ranks_until_the_timeout() -> None:
     comparison = Comparison()
     for replica, fingerprint in enumerate((A, B)):
         comparison.add(replica, message(8, fingerprint), 100.0)
-        assert comparison.poll(RUNNING, None, 100.0) is None
-    result = comparison.poll(RUNNING, None, 100.0 + WAIT)
-    assert result and result.odd == ((0, 0), (1, 0))
+        assert comparison.poll(100.0) == []
+    assert comparison.poll(100.0 + WAIT) == [(8, ((0, 0), (1, 0)), False)]
     comparison.add(2, message(8, A), 101.0 + WAIT)  # arrives after the comparison
-    assert comparison.poll(RUNNING, result, 200.0) is None
+    assert comparison.poll(200.0) == []
 
 
 def test_stale_comparison_is_dropped() -> None:
@@ -107,10 +131,9 @@ def test_stale_comparison_is_dropped() -> None:
             comparison.add(replica, message(4, early), 0.0)
         for replica, fingerprint in enumerate((A, A, late)):
             comparison.add(replica, message(8, fingerprint), 1.0)
-        result = comparison.poll(RUNNING, None, 1.0)
-        assert (result is not None) is (late is B)
+        assert bool(comparison.poll(1.0)) is (late is B)
         comparison.add(2, message(4, A), 2.0)
-        assert comparison.poll(RUNNING, result, 50.0) is None
+        assert comparison.poll(50.0) == []
 
 
 def test_no_outlier_is_named_while_ranks_are_missing() -> None:
@@ -118,25 +141,31 @@ def test_no_outlier_is_named_while_ranks_are_missing() -> None:
     comparison = Comparison()
     for replica, fingerprint in enumerate((A, B)):
         comparison.add(replica, message(4, fingerprint), 0.0)
-    first = comparison.poll(RUNNING, None, WAIT)
-    assert first == Divergence(4, ((0, 0), (1, 0)), clear=False, within=False)
+    assert comparison.poll(WAIT) == [(4, ((0, 0), (1, 0)), False)]
     for step in (8, 16):
         for replica, fingerprint in enumerate((A, B, A)):
             comparison.add(replica, message(step, fingerprint), 20.0)
-    second = comparison.poll(RUNNING, first, 20.0)
-    assert second == Divergence(8, ((1, 0),), clear=True, within=False)
-    assert comparison.poll(RUNNING, second, 20.0) is None
+    assert comparison.poll(20.0) == [(8, ((1, 0),), True)]
 
 
 def test_divergence_lasts_until_the_outlier_reports_equal_weights() -> None:
-    comparison = Comparison()
-    known = Divergence(4, ((2, 0),), clear=True, within=False)
+    comparison = Comparison(known=Divergence(4, ((2, 0),), clear=True, within=False))
+    comparison.leave(2)
     for replica in range(2):
         comparison.add(replica, message(8, A), 0.0)
-    assert comparison.poll(RUNNING[:2], known, 0.0) is None
+    assert comparison.poll(0.0) == []
     for replica in range(3):
         comparison.add(replica, message(12, A), 1.0)
-    assert comparison.poll(RUNNING, known, 1.0) == Divergence(12, (), clear=True, within=False, equal_at=12)
+    assert comparison.poll(1.0) == [(12, (), True)]
+
+
+@pytest.mark.parametrize("peer_has_left", [False, True])
+def test_ranks_of_an_outlier_do_not_clear_each_other(peer_has_left: bool) -> None:
+    comparison = Comparison(2, ranks=2, known=Divergence(4, ((1, 0), (1, 1)), clear=True, within=False))
+    if peer_has_left:
+        comparison.leave(0)
+    comparison.add(1, {"quorum_id": 1, "step": 8, "ranks": {"0": vars(B), "1": vars(B)}}, 0.0)
+    assert comparison.poll(WAIT) == []
 
 
 @pytest.mark.parametrize(
@@ -152,55 +181,58 @@ def test_parked_and_failed_replicas_are_not_outliers(state: State, outliers: tup
 
 
 def test_second_shard_of_a_known_outlier_does_not_implicate_its_last_peer() -> None:
-    comparison = Comparison()
+    comparison = Comparison(ranks=2, known=Divergence(4, ((2, 0),), clear=True, within=False))
+    comparison.leave(0)
     for replica, fingerprint in ((1, A), (2, B)):
         shard = vars(replace(fingerprint, whole=False))
         comparison.add(replica, {"quorum_id": 1, "step": 8, "ranks": {"0": shard, "1": shard}}, 0.0)
-    known = Divergence(4, ((2, 0),), clear=True, within=False)
-    assert comparison.poll([(1, 0), (1, 1), (2, 0), (2, 1)], known, 0.0) is None
+    assert comparison.poll(0.0) == []
 
 
 def test_second_diverged_rank_within_a_replica_is_reported() -> None:
-    comparison = Comparison()
+    comparison = Comparison(1, ranks=3, known=Divergence(4, ((0, 2),), clear=True, within=True))
     ranks = {str(rank): vars(fingerprint) for rank, fingerprint in enumerate((A, B, C))}
     comparison.add(0, {"quorum_id": 1, "step": 8, "ranks": ranks}, 0.0)
-    running = [(0, 0), (0, 1), (0, 2)]
-    result = comparison.poll(running, Divergence(4, ((0, 2),), clear=True, within=True), 0.0)
-    assert result == Divergence(8, tuple(running), clear=False, within=True)
+    assert comparison.poll(0.0) == [(8, ((0, 0), (0, 1), (0, 2)), False)]
 
 
 def test_known_outlier_does_not_implicate_the_last_rank_of_its_replica() -> None:
-    comparison = Comparison()
+    comparison = Comparison(1, ranks=3, known=Divergence(4, ((0, 2),), clear=True, within=True))
+    comparison.leave(0)
     comparison.add(0, {"quorum_id": 1, "step": 8, "ranks": {"1": vars(A), "2": vars(B)}}, 0.0)
-    assert comparison.poll([], Divergence(4, ((0, 2),), clear=True, within=True), 0.0) is None
+    assert comparison.poll(0.0) == []
+
+
+def test_equal_fragment_does_not_clear_another() -> None:
+    comparison = Comparison(2)
+    for step, other in enumerate([A, A, A, B, A, A]):
+        for replica, fingerprint in enumerate((A, other)):
+            comparison.add(replica, message(step, replace(fingerprint, fragments=2)), 0.0)
+        if step == 4:
+            assert comparison.state.divergence and comparison.state.divergence.equal_at == 1
+    assert comparison.poll(0.0) == [(3, ((0, 0), (1, 0)), False), (5, (), True)]
 
 
 def test_single_fingerprint_is_not_compared() -> None:
-    comparison = Comparison()
+    comparison = Comparison(known=Divergence(2, ((1, 0),), True, False))
     comparison.add(0, message(4, A), 0.0)
-    assert comparison.poll([(0, 0)], Divergence(2, ((1, 0),), True, False), 50.0) is None
-    assert not comparison._open  # no memory leak
+    assert comparison.poll(50.0) == []
+    assert not comparison.detector._samples  # no memory leak
 
 
 def test_only_members_of_one_quorum_are_compared() -> None:
     comparison = Comparison()
     for replica, (quorum, fingerprint) in enumerate([(2, A), (3, B), (3, B)]):
         comparison.add(replica, message(8, fingerprint, quorum), 0.0)
-    assert comparison.poll(RUNNING, None, 50.0) is None
+    assert comparison.poll(50.0) == []
 
 
 def test_start_and_end_of_a_divergence_are_reported_once() -> None:
     comparison = Comparison()
-    known = None
-    reported = []
     for step, outliers in [(0, A), (4, A), (8, B), (12, B), (16, A), (20, A)]:
         for replica, fingerprint in enumerate((A, A, outliers)):
             comparison.add(replica, message(step, fingerprint), float(step))
-        result = comparison.poll(RUNNING, known, float(step))
-        if result:
-            known = result if result.odd else None
-            reported.append((result.step, result.odd, result.equal_at))
-    assert reported == [(8, ((2, 0),), 4), (16, (), 16)]
+    assert comparison.poll(20.0) == [(8, ((2, 0),), True), (16, (), True)]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -343,7 +375,7 @@ def send_weights(controller: Controller, replica: int, value: float, step: int =
     [
         ("note", [0.0, 0.0, 1.0], "note"),
         ("heal", [0.0, 0.0, 1.0], "heal"),
-        ("heal", [0.0, 1.0], "note"),
+        ("heal", [0.0, 1.0], "stop"),
         ("stop", [0.0, 1.0], "stop"),
     ],
     ids=["warning only", "the outlier restarts", "no majority", "the run ends"],
@@ -355,10 +387,114 @@ def test_on_divergence_response(tmp_path: Path, wanted: str, values: list[float]
     state = controller.supervisor.state
     assert state.divergence is not None and state.divergence.what == controller.state_writer.content()["notes"][0]
     assert (state.replicas[-1].state is State.BROKEN) is (then == "heal")
-    assert (state.stop, state.stop_code) == ((state.divergence.what, 93) if then == "stop" else ("", 0))
+    assert (state.stop.startswith(state.divergence.what), state.stop_code) == (
+        (True, 93) if then == "stop" else (False, 0)
+    )
+    assert (state.save is not None) is ((wanted, then) == ("heal", "stop"))
     controller.recorder.writer.close()
     events = list(read(controller.paths.events))
     assert [event.data["then"] for event in events if event.kind is Kind.WEIGHTS] == [then]
+
+
+def responses(controller: Controller) -> list[str]:
+    controller.recorder.writer.close()
+    return [event.data["then"] for event in read(controller.paths.events) if event.kind is Kind.WEIGHTS]
+
+
+def change_replica(controller: Controller, number: int, **changes: Any) -> None:
+    state = controller.supervisor.state
+    controller.supervisor.state = state.with_replica(replace(state.replicas[number], **changes))
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("values", [(0.0, 1.0), (0.0, 0.0, 1.0)])
+def test_ranks_that_differ_alike_in_all_replicas_are_not_stopped(tmp_path: Path, replicas: int, values) -> None:
+    controller = make_controller(tmp_path, replicas, Policy().on_divergence)
+    ranks = {str(rank): vars(replace(A, sums=(value,))) for rank, value in enumerate(values)}
+    for replica in range(replicas):
+        change_replica(controller, replica, ranks_per_host=len(values))
+    for step in (8, 16):
+        for replica in range(replicas):
+            controller.failures.divergence.add(replica, {"quorum_id": 1, "step": step, "ranks": ranks}, 0.0)
+    assert responses(controller) == ["note"]
+
+
+def test_stored_run_whose_replicas_have_always_differed_is_not_stopped(tmp_path: Path) -> None:
+    earlier = History(2).at(5.0, Kind.WEIGHTS, **weights_event([[0, 0], [1, 0]], clear=False))
+    controller = make_controller(tmp_path, 2, Policy().on_divergence)
+    differed = divergence.has_tolerated_differences(Ledger(earlier.events).state)
+    controller.supervisor.state = replace(controller.supervisor.state, differed_earlier=differed)
+    for replica, value in enumerate([0.0, 1.0]):
+        send_weights(controller, replica, value)
+    assert responses(controller) == ["note"]
+
+
+@pytest.mark.parametrize(
+    ("committed", "third", "expected"),
+    [(None, None, ["stop"]), (8, 0.0, ["wait", "heal"]), (8, 2.0, ["wait", "stop"])],
+    ids=["it is starting", "it makes a majority", "it differs too"],
+)
+def test_only_a_member_of_the_quorum_is_awaited(tmp_path: Path, committed, third, expected) -> None:
+    controller = make_controller(tmp_path, 3, "heal")
+    change_replica(controller, 2, committed=committed)
+    for replica, value in enumerate([0.0, 1.0]):
+        send_weights(controller, replica, value)
+    controller.failures.divergence.check(math.inf)
+    if third is not None:
+        for replica, value in enumerate([0.0, 1.0, third]):
+            send_weights(controller, replica, value, step=16)
+    assert responses(controller) == expected
+
+
+def test_outlier_that_diverges_again_is_healed_again_but_not_for_its_old_weights(tmp_path: Path) -> None:
+    controller = make_controller(tmp_path, 3, "heal")
+    send_weights(controller, 2, 1.0, step=9)
+    for replica, value in enumerate([0.0, 0.0, 1.0]):
+        send_weights(controller, replica, value)
+    send_weights(controller, 2, 1.0, step=10)
+    change_replica(controller, 2, state=State.RUNNING, failure=None)
+    for step in (9, 10, 16):
+        for replica in range(2):
+            send_weights(controller, replica, 0.0, step)
+    assert controller.supervisor.state.replicas[2].state is State.RUNNING
+    send_weights(controller, 2, 1.0, step=16)
+    assert responses(controller) == ["heal", "heal"]
+
+
+@pytest.mark.parametrize(("values", "then"), [([1.0, 0.0, 0.0], "stop"), ([0.0, 0.0, 1.0], "note")])
+def test_outlier_after_the_training_fails_the_run_if_it_writes_the_result(tmp_path: Path, values, then: str) -> None:
+    controller = make_controller(tmp_path, 3, "heal")
+    controller.supervisor.state = replace(controller.supervisor.state, uses_torchft=True, first_done=1.0)
+    for replica, value in enumerate(values):
+        send_weights(controller, replica, value)
+    assert responses(controller) == [then]
+
+
+def test_retention_spares_the_last_checkpoint_with_equal_weights(tmp_path: Path) -> None:
+    controller = make_controller(tmp_path, 2, "heal")
+    controller.checkpoints._keep_saves = 1
+    catalog = controller.checkpoints.catalog
+
+    def save(step: int) -> None:
+        file = tmp_path / f"step-{step}.bin"
+        file.touch()
+        data = {"path": str(file), "files": [str(file)], "complete": True, "shared": True, "sync_steps": step}
+        controller.supervisor.record(Kind.CHECKPOINT_ENDED, 0, id=str(step), attempt=1, step=step, **data)
+
+    def kept_after_comparison(step: int, other_value: float) -> list[str]:
+        send_weights(controller, 0, 0.0, step)
+        send_weights(controller, 1, other_value, step)
+        asyncio.run(catalog.close())
+        return sorted(file.stem for file in tmp_path.glob("*.bin"))
+
+    for step in (1, 2, 3, 4):
+        save(step)
+    assert kept_after_comparison(2, 0.0) == ["step-2", "step-4"]
+    assert kept_after_comparison(4, 0.0) == ["step-4"]
+    save(5)
+    assert kept_after_comparison(6, 1.0) == ["step-4", "step-5"]
+    assert last_save(controller.paths.root).step == 4
+    controller.recorder.writer.close()
 
 
 @pytest.mark.parametrize("ended", [(0,), (0, 1), (0, 2), (0, 1, 2)])

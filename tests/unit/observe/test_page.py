@@ -239,6 +239,9 @@ def test_straggler_is_not_reported_as_out_of_sync(tmp_path: Path) -> None:
     )
     health = answers(tmp_path / "b", history.sorted())[0]
     assert (health.headline, health.detail) == ("No, its replicas are out of sync", "replica 1 diverged")
+    history.at(30.0, Kind.RUN_ENDED, code=0, why="finished")
+    health = answers(tmp_path / "c", history.sorted())[0]
+    assert (health.headline, health.level) == ("No, its replicas ended with different weights", "bad")
 
 
 def test_duration_does_not_break_before_its_unit(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ import os
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
@@ -357,6 +358,13 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if is_first and not is_same_model and RankInfo.from_environ().run is None:
             old_results.set_aside_model(path)
         return path
+
+    def _write_own_state(self, folder: str) -> None:
+        """Writes a checkpoint of this replica, whose weights differ from its peers'."""
+        self.sync.state.roll_back(final=False)
+        written = Future[bool]()
+        self._checkpoints.write(folder, True, written)
+        written.result()
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.

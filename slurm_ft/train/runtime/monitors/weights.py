@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
+from slurm_ft.train.runtime import managers
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.program import world_size
 from slurm_ft.util.debug_log import debug
@@ -190,6 +191,12 @@ class WeightMonitor(logging.Handler):
 
     def _sample(self, vote: CommittedStep, parameters: Sequence[Any]) -> None:
         began = time.thread_time()  # CPU time, so that other load on the node does not count
+        fragments = managers.parameters_by_fragment()
+        if fragments:  # one outer optimizer may hold them all, and the others have local work
+            synchronized = {id(p) for p in fragments[vote.step % len(fragments)]}
+            parameters = [p for p in parameters if id(p) in synchronized]
+        if not parameters:
+            return
         local = [p.to_local() if hasattr(p, "to_local") else p for p in parameters]
         device = next(tensor.device for tensor in local if tensor.numel())
         if device.type == "cuda" and self._torch.cuda.is_current_stream_capturing():
@@ -202,6 +209,7 @@ class WeightMonitor(logging.Handler):
             "step": vote.step,
             "size": sum(tensor.numel() for tensor in tensors),
             "whole": self._is_replicated(parameters),
+            "fragments": max(1, len(fragments)),
         }
         compute = functools.partial(fingerprint, self._torch, tensors, self._signs)
         if device.type == "cpu":
@@ -225,8 +233,8 @@ class WeightMonitor(logging.Handler):
     def _is_replicated(self, parameters: Sequence[Any]) -> bool:
         """Returns whether all ranks of this replica must have equal weights.
 
-        They must if DistributedDataParallel spans them, or if they have no process group and so cannot have split the
-        model.
+        They must if DistributedDataParallel spans them and covers these parameters, unlike a rank's own experts. They
+        also must if they have no process group, and so cannot have split the model.
         """
         if self._ranks == 1:
             return True
@@ -235,7 +243,8 @@ class WeightMonitor(logging.Handler):
         if world_size() == 1:
             return True
         spanning = [wrapper for wrapper in live_ddp_wrappers() if wrapper.process_group.size() == self._ranks]
-        return any(p is parameters[0] for wrapper in spanning for p in wrapper.parameters())
+        covered = {id(p) for wrapper in spanning if not wrapper.parameters_to_ignore for p in wrapper.parameters()}
+        return all(id(p) in covered for p in parameters)
 
 
 def add_ddp(wrapper: Any) -> None:

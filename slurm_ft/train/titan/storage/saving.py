@@ -8,9 +8,11 @@ from collections.abc import Callable
 
 from torch.distributed.checkpoint import CheckpointException
 
+from slurm_ft.core.request_ids import diverged_writers
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.patches import object_collectives
+from slurm_ft.train.recovery import diverged_states
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.save_options import interval_steps
 from slurm_ft.train.recovery.saver import NOT_FINITE
@@ -72,6 +74,9 @@ class TitanStorage:
         """Saves if the controller has requested it, or if a checkpoint interval ended within the committed `steps`."""
         request, is_writer = self._requests.assignment()
         every = interval_steps()
+        if diverged_writers(request):
+            self._save_diverged(request)
+            return
         if not is_writer:
             if request:
                 finish = self._requests.begin(request)
@@ -86,6 +91,19 @@ class TitanStorage:
         self._start_saving(request, own_format=own_is_due, dcp_format=dcp_is_due)
         report_phase("train")
         pause.hold(request, self._trainer.step)
+
+    def _save_diverged(self, request: str) -> None:
+        """Saves this replica's state apart from the run's checkpoints, if the request names it."""
+        folder = diverged_states.folder_for(request, self._trainer.step)
+        if folder is None:
+            finish = self._requests.begin(request)
+            finish(wrote=False)
+            return
+        report_phase("checkpoint")
+        self.wait()
+        finish = self._requests.begin(request, folder=str(folder))
+        self._complete([self._writer.start_own(saves.capture(self._trainer), folder=folder)], finish)
+        report_phase("train")
 
     def _dcp_is_due(self, steps: range) -> bool:
         """Returns whether torchtitan's config asks for a checkpoint at one of these training steps."""

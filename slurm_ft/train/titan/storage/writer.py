@@ -62,13 +62,13 @@ class CheckpointWriter:
     def own_folder(self) -> Path:
         return (self._info.titan_folder / "saves" / f"step-{self._trainer.step}").absolute()
 
-    def start_own(self, state: State, final_began: float = 0.0) -> Callable[[], str]:
+    def start_own(self, state: State, final_began: float = 0.0, folder: Path | None = None) -> Callable[[], str]:
         """Prepares a checkpoint in slurm-ft's format. The returned function writes it, and returns its path.
 
         `final_began` is the time at which the final save has begun, if the checkpoint is a part of it.
         """
         info = self._info
-        folder = self.own_folder()
+        folder = folder or self.own_folder()
         state = state | saves.layout(self._trainer) | {stamp.KEY: self._stamp(own_format=True)}
         if self._description:
             state[description.KEY] = self._description.to_bytes()

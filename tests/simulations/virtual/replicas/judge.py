@@ -234,7 +234,16 @@ class Judge:
         """Returns the seconds between the commits."""
         return [later - earlier for earlier, later in pairwise(sorted(self.committed_at.values()))]
 
+    def _check_comparisons(self):
+        """Faults never look like a divergence or a drift."""
+        if self.training.script.corruptions:
+            return
+        drifts = [event for event in self.cluster.events(Kind.NOTE) if "drifted" in event.data["text"]]
+        findings = self.cluster.events(Kind.WEIGHTS) + drifts
+        assert not findings, f"the weights are taken for different: {findings[0].data}"
+
     def check_end(self, code):
+        self._check_comparisons()
         self._check_silent_link(code)
         self._check_wait_for_hang()
         self._check_bystanders()

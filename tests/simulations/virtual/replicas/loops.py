@@ -1,6 +1,7 @@
 """The ways to train with replicas, each with its real sync step. Only the passes and the storage are left out."""
 
 import copy
+import logging
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -15,6 +16,8 @@ from slurm_ft.train.replicas.nonfinite import NonFiniteStreak
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.runtime import progress, timeouts
 from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
+from slurm_ft.train.runtime.monitors.weights import WeightMonitor
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.per_step import PerStep
@@ -43,7 +46,16 @@ class Loop:
         self.witness.watch(self.manager)
         if (self.info.replica, self.info.attempt) in self.script.own_errors and self.info.rank == self.script.nodes - 1:
             self._run_out_of_memory()
+        if self.script.compares_weights:
+            self._send_fingerprints()
         on_save(self.save, every=self.script.save_every or "")
+
+    def _send_fingerprints(self):
+        monitor = WeightMonitor(progress.channel().send, LoadTracker())
+        monitor._schedule.record_cost = nothing  # real time must not decide which steps are compared
+        monitor._is_replicated = lambda parameters: self.script.nodes == 1
+        logging.getLogger("torchft_commits").addHandler(monitor)
+        self.optimizer.register_step_pre_hook(lambda optimizer, *_: monitor.before_update(optimizer, 0))
 
     def create_manager(self, kind, optimizer, **options):
         """Returns a Manager whose heals transfer the model and `optimizer`."""
@@ -89,6 +101,16 @@ class Loop:
 
     def weights(self):
         return [parameter.item() for parameter in self.model]
+
+    def copies_of_weights(self):
+        return list(self.model)
+
+    def corrupt_if_due(self):
+        for replica, step, offset in self.script.corruptions:
+            if (replica, step, 1) == (self.info.replica, self.current_step(), self.info.attempt):
+                self.witness.offset += offset
+                for weight in self.copies_of_weights():
+                    weight.add_(offset)
 
     def run_passes(self):
         """Gives each parameter a random gradient, and returns their values."""
@@ -280,6 +302,9 @@ class DiLoCoLoop(Loop):
             self._inner.step()
         self.witness.end_interval(self.witness.votes[votes:])
         return self.witness.votes[-1]
+
+    def copies_of_weights(self):
+        return [*self.model, *(each for part in fragments(self._diloco) for each in part.original_parameters.values())]
 
     def shared_weights(self):
         return [weight.item() for part in fragments(self._diloco) for weight in part.original_parameters.values()]

@@ -51,7 +51,7 @@ class Plan(NamedTuple):
 
 
 def plan_of(seed):
-    """Returns the plan that the search plays for a seed."""
+    """Returns the plan of a seed, which the search plays with `comparing_weights`."""
     plan = draw(seed)
     if seed % HANG_PERIOD == 0:
         return with_hangs(seed, plan)
@@ -60,6 +60,11 @@ def plan_of(seed):
     if seed % HEALTHY_PERIOD == 0:
         return without_faults(seed, plan)
     return with_bad_mount(seed, plan)
+
+
+def comparing_weights(plan):
+    """Adds the fingerprints. Their messages change the course of a seed, so a story that replays one must call this."""
+    return Plan(replace(plan.script, compares_weights=True), plan.strikes)
 
 
 def draw(seed):
@@ -232,7 +237,7 @@ def main():
     began = time.process_time()
     for seed in range(options.first, options.first + options.count):
         gc.collect()
-        plan = plan_of(seed)
+        plan = comparing_weights(plan_of(seed))
         if options.story:
             print(plan, flush=True)
         try:

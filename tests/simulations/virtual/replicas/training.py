@@ -68,6 +68,14 @@ class Delay(NamedTuple):
     recurs: bool = False
 
 
+class Corruption(NamedTuple):
+    """The first attempt of a replica adds `offset` to its weights after a step."""
+
+    replica: int
+    step: int
+    offset: float
+
+
 @dataclass(frozen=True)
 class Script:
     """The program and its options.
@@ -96,6 +104,7 @@ class Script:
         own_errors: The attempts, as (replica, attempt), that run out of memory in each sync step from the fourth on.
         min_replica_size: That of a script with its own Manager, or 0 for the run's `min_replicas`.
         broken_mounts: The replicas that can write only the final model.
+        compares_weights: Whether the ranks send fingerprints of their weights.
     """
 
     replicas: int = 3
@@ -129,6 +138,8 @@ class Script:
     own_errors: tuple[tuple[int, int], ...] = ()
     min_replica_size: int = 0
     broken_mounts: tuple[int, ...] = ()
+    compares_weights: bool = False
+    corruptions: tuple[Corruption, ...] = ()
     delays: tuple[Delay, ...] = ()
 
     @property
@@ -262,6 +273,7 @@ class Training:
                 committed = loop.train()
             if committed:
                 loop.witness.check_weights(loop.weights())
+                loop.corrupt_if_due()
             if committed or script.reports_failed_steps:
                 progress.report(step=loop.current_step(), total_steps=script.steps if script.reports_total else None)
             if committed and any(delay.ends_loop for delay in self.delay(loop.current_step())):

@@ -66,6 +66,7 @@ class Witness:
         self.has_left = False
         self.votes = []
         self.inner_origin = None
+        self.offset = 0.0  # of its weights, from a corruption until the next heal
         self._training = training
         self._reference = training.reference
         self._rank = ranks.rank()
@@ -128,6 +129,7 @@ class Witness:
 
     def _on_heal(self, label):
         self.state = self._reference.states[label]
+        self.offset = 0.0
         self._awaits_heal = False
         self.set_gradient(None)
 
@@ -163,6 +165,7 @@ class Witness:
         self._compare(weights, expected)
 
     def _compare(self, weights, expected):
+        expected = [weight + self.offset for weight in expected]
         is_right = all(math.isclose(*pair, abs_tol=1e-9) for pair in zip(weights, expected, strict=True))
         self.require(is_right, f"has the weights {weights} at {self.state}, and not {expected}")
 

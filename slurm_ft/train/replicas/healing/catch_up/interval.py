@@ -40,6 +40,10 @@ class Interval:
         inner = self.sync.inner_optimizer
         return list(inner) if isinstance(inner, Iterable) else [inner]
 
+    def parameters_by_fragment(self) -> list[list[torch.Tensor]]:
+        """Returns the parameters of each of DiLoCo's fragments, which take turns in the sync steps."""
+        return [list(part.module.parameters()) for part in self._parts]
+
     def tensors_to_copy(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that a joining peer copies. DiLoCo's weights are not among them: see `reset_weights`."""
         tensors = TrainingState([], self.optimizers).optimizer_tensors()

@@ -5,7 +5,7 @@ that starts late trains the same batches at other steps. So a digest covers the 
 Random augmentation changes those too, so the labels from a DataLoader get a digest of their own.
 
 Equal digests only cause a warning, unless they are *conclusive*. Those end a new run, so they must not match for
-different data. They are taken right after a training's first commit, and cover all arguments of the model together with
+different data. They are taken only in a training's first steps, and cover all arguments of the model together with
 the DataLoader's batch: replicas may pass the same coordinates or noise, and have different targets.
 """
 
@@ -33,6 +33,9 @@ STEPS_PER_DIGEST = 4
 MIN_DIFFERENT_LABELS = 4
 """Fewer steps or labels could be equal by chance."""
 VALUES_PER_TENSOR = 4096
+FIRST_SYNC_STEPS = 50
+FIRST_INTERVALS = 2
+"""Replicas seldom start at the same moment. One whose first commit comes after these has joined later."""
 
 
 class BatchDigests:
@@ -42,18 +45,19 @@ class BatchDigests:
         self._most_members = 0
         self._steps_left = 0
         self._step = 0
-        self._first_steps_left = 0  # of those that follow the training's first commit
+        self._first_steps_left = 0  # of those that follow this rank's first commit, if that was early
         self._forward = NextForward()
         self._history: defaultdict[str, list[str]] = defaultdict(list)
 
-    def on_commit(self, members: int, is_first: bool) -> None:
+    def on_commit(self, members: int, sync_steps: int, has_intervals: bool = False) -> None:
         """Starts to observe the next steps, if this commit had more members than any before.
 
-        `is_first` says that it was the training's first, and not only this rank's.
+        `sync_steps` is the number of the training's commits so far. `has_intervals` stands for DiLoCo and LocalSGD.
         """
         if members <= self._most_members or os.environ.get(env.SAME_BATCHES) == "1":
             return
-        if is_first and members > 1:
+        is_early = sync_steps <= (FIRST_INTERVALS if has_intervals else FIRST_SYNC_STEPS)
+        if is_early and not self._most_members:
             self._first_steps_left = OBSERVED_STEPS + 1
         self._most_members = members
         info = RankInfo.from_environ()

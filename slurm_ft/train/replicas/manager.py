@@ -743,7 +743,7 @@ class Manager(ManagerBase):
         """Tells the parts of this Manager that the vote is over."""
         self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
-            self._digests.on_commit(len(self.members), is_first=self.current_step() == 1)
+            self._digests.on_commit(len(self.members), self.current_step(), has_intervals=self.interval is not None)
         if not self.committed:
             self._catch_up.on_failed_vote()
         if self._watchdog is not None:

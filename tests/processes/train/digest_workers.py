@@ -88,7 +88,7 @@ def opaque_data(model, replica):
     return (Denoiser([model])(SimpleNamespace(x=x), next(noise)) for x in torch.randn(12, 8, 4))
 
 
-def digests(loop, replica, is_first=True):
+def digests(loop, replica, first_commit=1):
     os.environ["NUM_REPLICA_GROUPS"] = "2"
     torch.manual_seed(replica)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout())
@@ -98,16 +98,16 @@ def digests(loop, replica, is_first=True):
     with mock.patch.object(batch_digests, "progress") as progress:
         for output in itertools.islice(loop(model, replica), 12):
             output.sum().backward()
-            observer.on_commit(2, is_first)
+            observer.on_commit(2, first_commit)
             optimizer.step()
     assert torch.nn.Module.__call__ is original
     return {(call.kwargs["digest"], call.kwargs["is_conclusive"]) for call in progress.send.call_args_list}
 
 
-def compare(name, expected, is_first=True, is_allowed=False):
+def compare(name, expected, first_commit=1, is_allowed=False):
     os.environ["SLURM_FT_SAME_BATCHES"] = str(int(is_allowed))
     loop = globals()[name]
-    matches = [is_conclusive for _, is_conclusive in digests(loop, 0) & digests(loop, 1, is_first)]
+    matches = [is_conclusive for _, is_conclusive in digests(loop, 0) & digests(loop, 1, first_commit)]
     assert expected == ("refusal" if any(matches) else "warning" if matches else "nothing")
 
 

@@ -19,12 +19,13 @@ def test_equal_parts_of_batches_only_get_a_warning(in_fork, loop):
     in_fork(_call, "compare", loop, "warning")
 
 
-def test_later_join_only_gets_a_warning(in_fork):
-    in_fork(_call, "compare", "kept_sampler", "warning", False)
+@pytest.mark.parametrize(("first_commit", "expected"), [(5, "refusal"), (500, "warning")])
+def test_slow_start_is_no_later_join(in_fork, first_commit, expected):
+    in_fork(_call, "compare", "kept_sampler", expected, first_commit)
 
 
 def test_same_batches_can_be_allowed(in_fork):
-    in_fork(_call, "compare", "kept_sampler", "nothing", True, True)
+    in_fork(_call, "compare", "kept_sampler", "nothing", 1, True)
 
 
 @pytest.mark.parametrize(

@@ -310,7 +310,9 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
         case Kind.WEIGHTS_SAVED:
             return state.with_replica(replace(replica, has_saved_weights=True))
         case Kind.LOOP:
-            return replace(state, uses_steps=True).with_replica(replace(replica, has_left_loop=data["has_left"]))
+            return replace(state, uses_steps=True).with_replica(
+                replace(replica, has_left_loop=bool(data.get("has_left")))
+            )
         case Kind.MEMBER | Kind.MEMBER_LEFT:
             return _membership(state, replica, event)
         case Kind.RANKS_STARTED if "meet" in data:

@@ -16,6 +16,11 @@ from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import replace
 
 
+def leaves_of(value: Any) -> list[Any]:
+    """Returns the values inside nested containers."""
+    return list(tree_leaves(value))
+
+
 def tensors_in(value: Any) -> list[torch.Tensor]:
     """Leaves out subclasses, whose methods may run collectives."""
     return [leaf for leaf in tree_leaves(value) if type(leaf) is torch.Tensor]

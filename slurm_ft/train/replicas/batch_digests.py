@@ -18,11 +18,10 @@ from collections import defaultdict
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from slurm_ft import env
 from slurm_ft.train.patches import observer
-from slurm_ft.train.patches.model_inputs import NextForward, tensors_in
+from slurm_ft.train.patches.model_inputs import NextForward, leaves_of, tensors_in
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
 
@@ -96,9 +95,9 @@ class BatchDigests:
                 parts[f"labels {index}"] = [_sample(tensor)]
         digests = {part: self._add(part, values) for part, values in parts.items()}
 
-        arguments = tree_leaves(self._forward.inputs)
+        arguments = leaves_of(self._forward.inputs)
         if self._first_steps_left and all(map(_is_readable, arguments)):
-            leaves = filter(_is_readable, arguments + tree_leaves(self._forward.batch))
+            leaves = filter(_is_readable, arguments + leaves_of(self._forward.batch))
             whole = self._add("whole", [_sample(leaf) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves])
             if whole and digests["inputs"]:  # it goes first, so that no warning precedes the error
                 progress.send("batch_digest", digest=f"whole {whole}", is_conclusive=True)

@@ -59,7 +59,7 @@ def parameters_by_fragment() -> list[list[Any]]:
 
 def write_own_state(folder: str) -> None:
     """Writes this rank's part of its replica's state, if possible in a format that the script can load."""
-    writers = [optimizer._write_own_state for optimizer in list(replicated_optimizers)]
+    writers = [optimizer.write_own_state for optimizer in list(replicated_optimizers)]
     writers += [manager.write_own_state for manager in list(_managers) if hasattr(manager, "write_own_state")]
     if not writers:
         raise RuntimeError("the program has no Manager of slurm-ft's")

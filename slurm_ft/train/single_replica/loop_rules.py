@@ -126,7 +126,7 @@ class _WatchedResult(Restored):
         return super().__iter__()
 
     def __repr__(self) -> str:
-        return repr(Restored._make(super().__iter__()))
+        return repr(Restored(*super().__iter__()))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Restored, tuple(self)

@@ -70,6 +70,7 @@ REVIEWED = {
     "train/replicas/healing/catch_up/coordinator.py": (1, AUTHENTICATED),
     "train/replicas/optimizer/checkpoints.py": (3, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
+    "train/replicas/optimizer/preview.py": (1, AUTHENTICATED),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/communication/collectives.py": (3, SIGNED),
     "train/single_replica/jit/exchange.py": (1, SIGNED),

@@ -359,8 +359,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             old_results.set_aside_model(path)
         return path
 
-    def _write_own_state(self, folder: str) -> None:
-        """Writes a checkpoint of this replica, whose weights differ from its peers'."""
+    def write_own_state(self, folder: str) -> None:
+        """Writes a checkpoint of this replica, whose weights differ from its peers'. It is not for scripts."""
         self.sync.state.roll_back(final=False)
         written = Future[bool]()
         self._checkpoints.write(folder, True, written)

@@ -22,6 +22,7 @@ import weakref
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -84,8 +85,8 @@ class SyncStep(Step):
 
         manager.computes_before_quorum = True
         manager.checks_gradients = False
-        own = weakref.proxy(self)  # a dropped optimizer must free its Manager at once
-        manager.tensors_to_copy = lambda: peer_copy(own.state, own._summarize())
+        # Weakly, because a dropped optimizer must free its Manager at once.
+        manager.tensors_to_copy = partial(SyncStep.preview_for_peer, weakref.proxy(self))
         manager.announce_handover()
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         manager.register_state_dict_fn(INITIAL_KEY, self._initial.load_from_peer, self._initial.for_peer)
@@ -118,6 +119,9 @@ class SyncStep(Step):
             self.preview = Preview.of_copy(self.state, copy, replica())
         else:
             preview.withhold()
+
+    def preview_for_peer(self) -> dict[str, torch.Tensor]:
+        return peer_copy(self.state, self._summarize())
 
     def _summarize(self) -> State:
         """Describes the state before the current step's update, for a joining peer's preview."""
@@ -211,7 +215,8 @@ class SyncStep(Step):
         self._reducer.stop_watching()
         self.state.check_extra()
         self._roll_back_and_request_quorum()
-        self.manager.serve_copies_until_quorum()
+        if self.loop_total is not None:  # only `optimizer.steps` requests copies
+            self.manager.serve_copies_until_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft import env
@@ -333,7 +334,7 @@ class Training:
             self.disk[folder] = witness.state
             self.shards[folder] = shards
         if self.script.has_own_manager:
-            observer.after_save.emit(folder, None)
+            observer.after_save.emit(folder, dict(enumerate(torch.tensor(shard[0]).split(1))))
         pause(f"has written {what}")
         return not any(ranks.gather(is_revoked))
 

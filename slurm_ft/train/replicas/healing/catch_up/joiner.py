@@ -267,7 +267,9 @@ class Joiner:
         if not peers:
             return None
         donor = peers[0]
-        if donor.waiting_seconds > STALLED_AFTER:
+        # The donor then stops to allocate the memory, which costs less than one more long step without this replica.
+        has_long_steps = notice + size / ALLOCATION_RATE < donor.step_seconds / 4
+        if has_long_steps or donor.waiting_seconds > STALLED_AFTER:
             return donor.replica, donor.training_steps + 1
         return donor.replica, _step_to_copy(donor, size, notice)
 

@@ -271,6 +271,7 @@ class Controller:
                 self.training,
                 self._hangs,
                 self._clock,
+                self.stopper.stop,
                 self.checkpoints.stalled.replicas,
             ),
             training=self.training,

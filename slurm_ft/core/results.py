@@ -98,20 +98,26 @@ def why_missing(state: RunState) -> str | None:
 
 
 def _why_loops_have_parted(state: RunState) -> str | None:
-    """Describes a replica that has ended the training by a decision of its own, if no peer has completed the loop."""
-    finished = [replica for replica in state.replicas if replica.has_finished]
-    if not all(replica.has_left_loop for replica in finished):
-        return None
+    """Describes a replica that has ended the training by a decision of its own, if there is one."""
     furthest = max(state.replicas, key=lambda replica: replica.sync_steps)
-    for replica in finished:
+    for replica in state.replicas:
         has_trained_to_its_end = replica.committed is not None and not has_loaded_final_model(replica, state)
-        is_early = replica.sync_steps + 1 < furthest.sync_steps  # the last step may commit in only some replicas
-        if has_trained_to_its_end and is_early:
-            return (
-                f"replica {replica.id} left its loop at step {replica.sync_steps}, while replica {furthest.id} trained "
-                f"to step {furthest.sync_steps}; `break` on a value that is equal in all replicas, unlike a rank's loss"
-            )
+        if replica.has_left_loop and has_trained_to_its_end and has_parted(replica, furthest):
+            return describe_parting(replica, furthest)
     return None
+
+
+def has_parted(leaver: Replica, other: Replica) -> bool:
+    """Returns whether `other` has trained on without it. The last step may commit in only some replicas."""
+    return other.sync_steps > leaver.sync_steps + 1
+
+
+def describe_parting(leaver: Replica, other: Replica) -> str:
+    return (
+        f"replica {leaver.id} has left its loop at step {leaver.sync_steps}, but replica {other.id} has not; `break` "
+        "only on values that are equal in all replicas. A rank's loss is not, nor is a variable outside "
+        "optimizer.extra, such as a patience counter, after a restart"
+    )
 
 
 def _why_last_write_is_missing(state: RunState) -> str | None:

@@ -14,6 +14,9 @@ has the last state. The turn passes to the next replica in these cases:
 - The writer raises an error, or refuses a state that is not finite. Up to three replicas try. If all fail, the first
   raises its error.
 
+A script that has left `optimizer.steps` early gets the turn only once all replicas with its state have left too. If one
+trains on instead, the run saves and fails.
+
 With `blocking=False` or inside an `on_save` callback, the first replica that is still alive writes, and no peer waits.
 
 final_election.py keeps the state of this choice, and final_candidates.py has the rules for who writes next.
@@ -25,15 +28,16 @@ from collections.abc import Callable, Collection
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoints.final_candidates import Standing, is_kept_for_another, standing_of
-from slurm_ft.controller.checkpoints.final_election import Call, Election, Writer
+from slurm_ft.controller.checkpoints.final_election import REPORT_LAG, Call, Election, Writer
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
-from slurm_ft.core import holders
+from slurm_ft.core import holders, results
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import RunState
+from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.timeouts import GRACE_FACTOR
+from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.wire.protocol import FinalSave, LoadFinalModel, Turn
 
 
@@ -41,7 +45,7 @@ class FinalSaves:
     """Answers the replicas that ask whether they are to write the final model.
 
     `clock` is that of the event log, and `now` is from time.monotonic(). `stalled` returns the replicas beside which a
-    second writer may start.
+    second writer may start. `stop` saves, and ends the run with a reason and an exit code.
     """
 
     def __init__(
@@ -52,8 +56,11 @@ class FinalSaves:
         training: TrainingTracker,
         hangs: HangDetector,
         clock: Callable[[], float],
+        stop: Callable[[str, int], None],
         stalled: Callable[[], Collection[int | None]] = set,
     ) -> None:
+        self._stop = stop
+        self._callers: set[tuple[int, int]] = set()  # the replicas that have asked, each with its attempt
         self._stalled = stalled
         self._supervisor = supervisor
         self._peers = peers
@@ -75,6 +82,7 @@ class FinalSaves:
         self._supervisor.flush_all_commits()
         call = Call(self._state.replicas[number], request, self._state, self._stalled(), self._member_of)
         self._election.note_call(call)
+        self._callers.add((number, request["attempt"]))
         if self._election.has_ended(call.id, call.state):
             # Only one raises its error. If all did, the run would restart and train to the same failure again.
             return "fail" if call.has_failed_first else "leave"
@@ -102,6 +110,9 @@ class FinalSaves:
             return "wait"
         election = self._election
         election.note_candidate(call)
+        if other := self._goes_on_without(call):
+            self._stop(results.describe_parting(call.replica, other), EXIT_PERMANENT)
+            return "leave"
         match standing_of(call, election.ending_steps, self._clock()):
             case Standing.RESERVE:
                 return "wait"
@@ -112,10 +123,34 @@ class FinalSaves:
                 return "wait" if election.waited(call.id) < self._outage_timeout else "leave"
             case Standing.CURRENT:
                 election.start_wait(call.id)
-                if is_kept_for_another(call, election.waited(call.id), self._outage_timeout):
+                waited = election.waited(call.id)
+                awaits_peers = call.request.get("is_implied") and self._yet_to_ask(call)
+                if awaits_peers and waited < self._outage_timeout:
+                    return "wait"
+                if is_kept_for_another(call, waited, self._outage_timeout):
                     return "wait"
                 self._give_turn(call)
                 return "write"
+
+    def _yet_to_ask(self, call: Call) -> list[Replica]:
+        """Returns the training replicas that are at least as far as the caller, and have not come to a final save."""
+        training = [other for other in call.state.replicas if other.state is State.TRAINING]
+        level = [other for other in training if other.sync_steps >= call.steps]
+        return [other for other in level if (other.id, other.attempt) not in self._callers]
+
+    def _goes_on_without(self, call: Call) -> Replica | None:
+        """Returns a replica that trains on, although the caller's script has ended its `optimizer.steps`."""
+        state = call.state
+        is_ending_anyway = bool(state.stop) or state.training_is_finished or bool(state.writes.final_writer)
+        if not state.uses_steps or is_ending_anyway or call.replica.committed is None:
+            return None
+        self._election.start_wait(call.id)
+        are_reports_current = self._election.waited(call.id) > REPORT_LAG
+        for other in self._yet_to_ask(call):
+            asks_for_next_quorum = are_reports_current and self._hangs.all_ranks_wait(other)
+            if asks_for_next_quorum or (call.request.get("is_implied") and results.has_parted(call.replica, other)):
+                return other
+        return None
 
     def _give_turn(self, call: Call) -> None:
         previous = self._election.chosen

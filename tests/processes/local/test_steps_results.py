@@ -9,6 +9,7 @@ import torch.distributed.checkpoint as dcp
 
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.train import last_save
 from tests.processes.local.programs import steps_loop
 from tests.processes.local.running import PYTHON, environment, run_command
 
@@ -34,6 +35,31 @@ def test_a_return_keeps_the_sharded_model_although_the_process_group_is_destroye
     code, log = run.ended()
     assert code == 0, log
     assert_step(final(run), 4)
+    run.start("--replicas=2", "--ranks-per-node=2", command=command("--fsdp", "--leave-at=4"))
+    assert run.ended()[0] == 0
+    assert_step(final(run), 4)
+
+
+@pytest.mark.parametrize("leaver", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_a_replica_that_leaves_the_loop_alone_ends_the_run_with_a_checkpoint(run, leaver):
+    run.start("--replicas=2", "--min-replicas=2", command=command("--leave-at=4", f"--leaver={leaver}"))
+    code, log = run.ended()
+    assert code == EXIT_PERMANENT and f"replica {leaver} has left its loop at step 4" in log
+    assert not final(run).exists()
+    save = last_save(run.paths.root)
+    assert save.step >= 4
+    assert_step(save.path, save.step)
+
+
+def test_a_schedule_by_a_counter_of_the_scripts_own_is_refused_at_the_resume(run):
+    run.start(command=command("--warms-up", "--pause=0.05"))
+    run.wait_until((run.folder / "step-5").exists)
+    run.call("stop", str(run.paths.root))
+    assert run.ended()[0] == 143
+    save = last_save(run.paths.root)
+    code, log = run.start(command=command("--warms-up", f"--steps={save.step + 9}")).ended()
+    assert code == EXIT_PERMANENT and f"schedule has started over after the resume at step {save.step}" in log
+    assert last_save(run.paths.root) == save
 
 
 def test_a_loop_that_is_left_at_a_stop_has_not_finished(run):

@@ -45,8 +45,9 @@ def start(has_lighthouse=True):
     dist.init_process_group("gloo")
 
 
-def replicated(model, restores_data=True):
-    return api.ReplicatedOptimizer(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), restores_data=restores_data)
+def replicated(model, restores_data=True, **options):
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    return api.ReplicatedOptimizer(model, optimizer, restores_data=restores_data, **options)
 
 
 def assert_plain_weights(model, batches):

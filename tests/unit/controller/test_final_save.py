@@ -23,7 +23,9 @@ class Ending(World):
             self.commit(number, 9)
         peers = SimpleNamespace(missing=set())
         training = SimpleNamespace(progress=RunProgress())
-        self.saves = FinalSaves(self.policy, self.supervisor, peers, training, HangDetector(300, 1), lambda: self.now)
+        self.saves = FinalSaves(
+            self.policy, self.supervisor, peers, training, HangDetector(300, 1), lambda: self.now, print
+        )
 
     def turn(self, number):
         request = {"id": "final", "attempt": 1, "step": 10, "is_first": False, "silent": []}

@@ -28,13 +28,10 @@ def test_a_finished_replica_0_is_no_result_of_a_loop_over_steps(has_saved_weight
     assert results.why_missing(RunState(replicas=(first,), uses_torchft=True, uses_steps=True)) == why
 
 
-@pytest.mark.parametrize(
-    ("committed", "peer_has_left_loop", "fails"),
-    [(99, True, False), (98, True, False), (49, True, True), (49, False, False), (None, True, False)],
-)
-def test_replicas_must_leave_the_loop_together_unless_one_completes_it(committed, peer_has_left_loop, fails):
+@pytest.mark.parametrize(("committed", "fails"), [(99, False), (98, False), (49, True), (None, False)])
+def test_replicas_must_leave_the_loop_together(committed, fails):
     first = Replica(0, ("a",), state=State.DONE, committed=committed, has_left_loop=True)
-    peer = Replica(1, ("b",), state=State.DONE, committed=99, has_left_loop=peer_has_left_loop, has_saved_weights=True)
+    peer = Replica(1, ("b",), state=State.DONE, committed=99, has_saved_weights=True)
     why = results.why_missing(RunState(replicas=(first, peer), uses_torchft=True, uses_steps=True))
-    assert (why or "").startswith("replica 0 left its loop at step 50, while replica 1 trained to step 100") == fails
     assert (why is not None) == fails
+    assert not fails or why.startswith("replica 0 has left its loop at step 50, but replica 1 has not")

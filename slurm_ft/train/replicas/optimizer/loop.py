@@ -15,6 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import fsdp_meshes, has_shards
 from slurm_ft.train.recovery import last_save
@@ -28,6 +30,7 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.rng import seed_all
 from slurm_ft.util import lookup
+from slurm_ft.util.storage import retry
 
 KEPT_CHECKPOINTS = 2
 MAX_IDLE_ITERATIONS = 20
@@ -108,6 +111,7 @@ class Loop:
             optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
         self._refuse_old_result()
+        self._watch_schedule()
         if sync.state.ended_total != self._total:  # the user has extended the training
             sync.state.ended_total = None
         if collectives.replica().rank == 0:
@@ -133,6 +137,14 @@ class Loop:
 
             self._end_iteration(step, votes)
         self._optimizer.save(final=True)
+
+    def _watch_schedule(self) -> None:
+        """Has the first rates after a resume checked. A finished training may well go on with a new schedule."""
+        sync = self._optimizer.sync
+        if self._run is None or self._last_save is None or sync.state.ended_total is not None:
+            return
+        if not retry(read_submission, RunPaths(self._run)).force_resume:
+            sync.state.rates.watch_resume(sync.manager.current_step())
 
     def _refuse_old_result(self) -> None:
         """Ends the run if there is nothing to train, and the loaded model would pass for the result of this script."""

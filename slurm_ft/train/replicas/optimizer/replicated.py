@@ -35,7 +35,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer import early_end, old_results
+from slurm_ft.train.replicas.optimizer import early_end, old_results, rate_history
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
 from slurm_ft.train.replicas.optimizer.loop import Loop
@@ -46,7 +46,7 @@ from slurm_ft.train.replicas.optimizer.saving import Save
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import Step, StepPhase
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
-from slurm_ft.train.runtime import managers
+from slurm_ft.train.runtime import managers, refusal
 from slurm_ft.train.runtime.communication.address import own_address, state_address
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -224,6 +224,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if not self.sync.is_concluded:
             self.sync.average()
         committed = self.sync.phase is StepPhase.COMMITTED
+        if committed:
+            self._check_schedule()
         if self.sync.applies:
             self.sync.check_averaged()
             may_discard_gradients = isinstance(self.sync, SyncStep) or self.sync.global_batch
@@ -232,6 +234,12 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             self.optim.step()
         self.sync.finish()
         return committed
+
+    def _check_schedule(self) -> None:
+        state = self.sync.state
+        resumed_at = state.rates.add(self.current_step(), state.learning_rate())
+        if resumed_at is not None:
+            refusal.refuse(rate_history.CAUSE.format(resumed_at), rate_history.HINT)
 
     def average_gradients(self) -> None:
         """Averages the gradients across replicas ahead of `step`, for code of your own that reads or changes them.

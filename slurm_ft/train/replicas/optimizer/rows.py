@@ -56,7 +56,7 @@ def check_learning_rate(own: Row, verified: Sequence[Row], step: int | None) -> 
     if not math.isclose(own.learning_rate, oldest.learning_rate):
         raise UsageError(
             f"the learning rate at step {step} is {own.learning_rate:g} here and "
-            f"{oldest.learning_rate:g} in another replica: register the scheduler with "
-            '`optimizer.extra["schedule"] = scheduler` unless it is from torch, or compute the rate from '
-            "`optimizer.current_step()`. A scheduler's metric must be equal in all replicas"
+            f"{oldest.learning_rate:g} in another replica: compute it from `optimizer.current_step()`, and not from a "
+            'counter of your own, or register the scheduler with `optimizer.extra["schedule"] = scheduler` unless it '
+            "is from torch. A scheduler's metric must be equal in all replicas"
         )

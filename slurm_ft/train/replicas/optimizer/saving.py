@@ -36,7 +36,7 @@ class Save:
     """One call of `ReplicatedOptimizer.save`. All ranks of the replica run it together.
 
     A final save `is_implied` if the script has only left its loop. It may have done so to end a job that is being
-    stopped, so the controller may call that save off, and the model does not mark the training as ended.
+    stopped, or without its peers, so the controller may call that save off.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Save:
 
     def _write(self) -> None:
         report_phase("checkpoint")
-        ended_total = self._sync.loop_total if self._final and not self._is_implied else None
+        ended_total = self._sync.loop_total if self._final else None
         try:
             with self._sync.state.marked_as_end(ended_total):
                 self._checkpoints.write(self._folder, self._blocking, self._written)

@@ -16,6 +16,7 @@ from slurm_ft.train.replicas.optimizer.known_loaders import KnownLoaders
 from slurm_ft.train.replicas.optimizer.moments import allocate_moments, moment_dtypes
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.partial_states import Rollback, SmallEntries, leaves
+from slurm_ft.train.replicas.optimizer.rate_history import RateHistory
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
 from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -54,6 +55,7 @@ class ReplicatedState(TrainingState):
         self._device = self.optimized()[0].device
         self.loss_scale = LossScale()
         self.schedulers = Schedulers(self._groups, lambda: list(self.extra.values()))
+        self.rates = RateHistory()
         self.data: State = {}
         self.checks_order = True
         self.loaders = KnownLoaders()
@@ -156,6 +158,7 @@ class ReplicatedState(TrainingState):
             "data": self.data,
             "scaler": self.loss_scale.state_dict(),
             "schedulers": self.schedulers.state_dict(),
+            "rates": self.rates.state_dict(),
             "ended_total": self.ended_total,
         }
 
@@ -175,6 +178,7 @@ class ReplicatedState(TrainingState):
         self._rollback = None
         self.checks_order = state.get("checks_order", False)
         self.loss_scale.load_state_dict(state.get("scaler", {}))
+        self.rates.load_state_dict(state.get("rates", {}))
         self.schedulers.load_state_dict(state.get("schedulers"))
         for sampler in self.samplers:
             sampler.seek(self._received)

@@ -63,7 +63,10 @@ def train(options):
         optimizer.extra["twin"] = twin = make_model()
         sys.addaudithook(die_in_first_write)
 
-    for step in optimizer.steps(options.steps):
+    for count, step in enumerate(optimizer.steps(options.steps)):
+        if options.warms_up:
+            optimizer.param_groups[0]["lr"] = options.lr * (1 - 1 / (2 + count))
+            Path(f"step-{step}").touch()
         if options.exports and global_rank() == 0:
             torch.save([step, model.state_dict(), twin.state_dict()], f"export-{is_restart}-{step}.pt")
         for inputs in loader:
@@ -81,7 +84,8 @@ def train(options):
                 break
         if done == options.fail_at:
             sys.exit(1)
-        if done == options.leave_at or signals:
+        is_leaver = options.leaver in (None, global_rank())
+        if (done == options.leave_at and is_leaver) or signals:
             return
         time.sleep(options.pause)
 
@@ -90,6 +94,8 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=10**6)
     parser.add_argument("--leave-at", type=int)
+    parser.add_argument("--leaver", type=int)
+    parser.add_argument("--warms-up", action="store_true")
     parser.add_argument("--fail-at", type=int)
     parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--pause", type=float, default=0.0)

@@ -34,5 +34,8 @@ def _wait_for_quorum(manager: Any) -> None:
     if not matters(manager):
         return
     quorum = ManagerView(manager).quorum_future
-    if quorum is not None:
-        futures.wait([quorum])
+    if quorum is None:
+        return
+    if hasattr(manager, "serve_copies_until_quorum"):  # torchft's own Manager has none
+        manager.serve_copies_until_quorum()
+    futures.wait([quorum])

@@ -139,6 +139,7 @@ class Manager(ManagerBase):
     computes_before_quorum = False
     interval: Interval | None = None
     checks_gradients = True
+    serves_copies_early = False  # only `optimizer.steps` needs that
     compares_batches = True  # not where slurm-ft divides the data
 
     # --- Construction ------------------------------------------------------------------------------------------------
@@ -377,7 +378,12 @@ class Manager(ManagerBase):
         return self._catch_up.peer_copy(size)
 
     def serve_copies_until_quorum(self) -> None:
-        """Waits for the requested quorum. That may need a joining peer, which itself waits for `peer_copy`."""
+        """Waits for the requested quorum. That may need a joining peer, which itself waits for `peer_copy`.
+
+        It returns at once unless this rank `serves_copies_early`.
+        """
+        if not self.serves_copies_early:
+            return
         with self._timer.waiting():
             while wait_for_futures([self._view.quorum_future], COPY_POLL_INTERVAL).not_done:
                 self._catch_up.copy_early()

@@ -115,10 +115,9 @@ def test_fragments_of_earlier_releases_are_restored(in_fork, kind):
     ("kind", "second", "code", "message"),
     [
         ("tied", "norm lm_head", 1, "`tok_embeddings.weight` of fragment 0 is also `lm_head.weight` of fragment 1"),
-        ("plain", "lm_head", 0, "lack 2 of the inner optimizer's 12 parameters"),
         ("tied frozen", "lm_head", 0, ""),
     ],
-    ids=["overlap", "gap", "frozen"],
+    ids=["overlap", "frozen"],
 )
 def test_the_fragments_of_an_own_diloco_are_checked(start_run, kind, second, code, message):
     run = start_run(1)

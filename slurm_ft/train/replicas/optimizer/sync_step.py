@@ -194,6 +194,7 @@ class SyncStep(Step):
             self.preview = None
         self.state.roll_back()
         self._initial.before_quorum()
+        self.manager.serves_copies_early = self.loop_total is not None
         self.manager.start_quorum()
 
     def _is_steady(self) -> bool:
@@ -215,8 +216,7 @@ class SyncStep(Step):
         self._reducer.stop_watching()
         self.state.check_extra()
         self._roll_back_and_request_quorum()
-        if self.loop_total is not None:  # only `optimizer.steps` requests copies
-            self.manager.serve_copies_until_quorum()
+        self.manager.serve_copies_until_quorum()
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0

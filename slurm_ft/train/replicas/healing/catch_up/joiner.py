@@ -257,7 +257,7 @@ class Joiner:
             choice = self._ranks.broadcast(partial(self._choose_step_copy, size, notice))
             if choice is None:
                 return None
-            copy = self._receive_step_copy(*choice)
+            copy = self._receive_step_copy(*choice, size)
             if self._ranks.all(copy is not None):
                 return copy
         return None
@@ -273,14 +273,16 @@ class Joiner:
             return donor.replica, donor.training_steps + 1
         return donor.replica, _step_to_copy(donor, size, notice)
 
-    def _receive_step_copy(self, replica: int, training_steps: int) -> dict[str, torch.Tensor] | None:
+    def _receive_step_copy(self, replica: int, training_steps: int, size: int) -> dict[str, torch.Tensor] | None:
         """Requests a copy until the donor has taken it, has passed its step, or cannot get there by itself."""
         progress.send("waits")
+        deadline = time.monotonic() + MAX_LAG + 4 * size / ALLOCATION_RATE  # for a donor that waits for this replica
         while donor := self._directory.ask(replica, copy=training_steps):
             if donor.copies.get(str(training_steps)):
                 return self._receive_copy(donor, training_steps, own=None)
             has_failed = str(training_steps) in donor.copies or donor.training_steps >= training_steps
-            is_stalled = donor.waiting_seconds > STALLED_AFTER and donor.training_steps + 1 < training_steps
+            is_out_of_reach = donor.training_steps + 1 < training_steps or time.monotonic() > deadline
+            is_stalled = donor.waiting_seconds > STALLED_AFTER and is_out_of_reach
             if has_failed or is_stalled or not donor.training:
                 break
             time.sleep(POLL_INTERVAL)

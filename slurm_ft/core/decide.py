@@ -278,6 +278,7 @@ def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
     if not is_saving_for_stop or not has_minimum:
         return False
     present = [replica for replica in state.replicas if replica.id in state.left or replica.is_donor]
+    present = [replica for replica in present if not replica.has_left_loop]  # that one answers no request
     if len(present) >= policy.min_replicas:
         return False
     is_training = any(replica.state is State.TRAINING for replica in present)

@@ -126,7 +126,8 @@ class _WatchedResult(Restored):
         return super().__iter__()
 
     def __repr__(self) -> str:
-        return repr(Restored(*super().__iter__()))
+        values: list[Any] = list(super().__iter__())
+        return repr(Restored(*values))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Restored, tuple(self)

@@ -37,6 +37,13 @@ def test_a_schedule_that_starts_over_is_noticed(name):
     assert verdicts(schedule, lambda step: schedule(step - RESUMED_AT)) == {RESUMED_AT}
 
 
+def test_so_is_a_schedule_that_sets_the_rate_after_each_update():
+    def after(step):
+        return SCHEDULES["warm-up"](step if step == RESUMED_AT else step - RESUMED_AT)
+
+    assert verdicts(SCHEDULES["warm-up"], after) == {RESUMED_AT}
+
+
 def test_a_checkpoint_without_a_history_is_never_refused():
     history = RateHistory()
     history.load_state_dict({})

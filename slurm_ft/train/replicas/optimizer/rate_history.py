@@ -10,6 +10,7 @@ from __future__ import annotations
 from slurm_ft.train.state.shards import State
 
 OPENING_STEPS = 3
+"""They follow step 0. A script that sets the rate after each update begins a resume with the checkpoint's rate."""
 CAUSE = "the learning rate schedule has started over after the resume at step {}"
 HINT = (
     "compute it from the step that optimizer.steps() yields, and not from a counter of your own, or put the scheduler "
@@ -40,13 +41,14 @@ class RateHistory:
 
     def add(self, step: int, rate: float) -> int | None:
         """Records the rate of an update. Returns the step of the resume if the schedule has started over there."""
-        if len(self._opening) == step < OPENING_STEPS:
+        self._latest = [*self._latest[-OPENING_STEPS - 1 :], rate]
+        if step == len(self._opening) + 1 <= OPENING_STEPS:
             self._opening = [*self._opening, rate]
-        self._latest = [*self._latest[-OPENING_STEPS:], rate]
-        before, *recent = self._latest
-        # A rate that is merely constant repeats the opening in every step.
-        repeats_opening = len(recent) == OPENING_STEPS and recent == self._opening and len({before, *recent}) > 1
-        if not repeats_opening or self._is_cyclic:
+            return None
+        repeats_opening = len(self._opening) == OPENING_STEPS and self._latest[-OPENING_STEPS:] == self._opening
+        is_constant = len(set(self._latest)) == 1
+        if not repeats_opening or is_constant or self._is_cyclic:
             return None
         self._is_cyclic = True
-        return self._resumed_at if self._resumed_at == step + 1 - OPENING_STEPS else None
+        first_step = step + 1 - OPENING_STEPS
+        return self._resumed_at if self._resumed_at in (first_step - 1, first_step) else None

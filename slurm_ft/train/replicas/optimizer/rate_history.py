@@ -37,7 +37,8 @@ class RateHistory:
         self._resumed_at = None
 
     def watch_resume(self, step: int) -> None:
-        self._resumed_at = step
+        if step > OPENING_STEPS:  # or the opening itself would pass for its repetition
+            self._resumed_at = step
 
     def add(self, step: int, rate: float) -> int | None:
         """Records the rate of an update. Returns the step of the resume if the schedule has started over there."""

@@ -124,8 +124,7 @@ class FinalSaves:
             case Standing.CURRENT:
                 election.start_wait(call.id)
                 waited = election.waited(call.id)
-                awaits_peers = call.request.get("is_implied") and self._yet_to_ask(call)
-                if awaits_peers and waited < self._outage_timeout:
+                if call.request.get("is_implied") and self._awaits_peers(call, waited):
                     return "wait"
                 if is_kept_for_another(call, waited, self._outage_timeout):
                     return "wait"
@@ -133,10 +132,16 @@ class FinalSaves:
                 return "write"
 
     def _yet_to_ask(self, call: Call) -> list[Replica]:
-        """Returns the training replicas that are at least as far as the caller, and have not come to a final save."""
+        """Returns the training replicas that have not come to a final save."""
         training = [other for other in call.state.replicas if other.state is State.TRAINING]
-        level = [other for other in training if other.sync_steps >= call.steps]
-        return [other for other in level if (other.id, other.attempt) not in self._callers]
+        return [other for other in training if (other.id, other.attempt) not in self._callers]
+
+    def _awaits_peers(self, call: Call, waited: float) -> bool:
+        """Returns whether a replica with the caller's state may yet leave its loop. Its commits may be on their way."""
+        return any(
+            waited <= (self._outage_timeout if other.sync_steps >= call.steps else REPORT_LAG)
+            for other in self._yet_to_ask(call)
+        )
 
     def _goes_on_without(self, call: Call) -> Replica | None:
         """Returns a replica that trains on, although the caller's script has ended its `optimizer.steps`."""
@@ -147,7 +152,8 @@ class FinalSaves:
         self._election.start_wait(call.id)
         are_reports_current = self._election.waited(call.id) > REPORT_LAG
         for other in self._yet_to_ask(call):
-            asks_for_next_quorum = are_reports_current and self._hangs.all_ranks_wait(other)
+            is_level = other.sync_steps >= call.steps
+            asks_for_next_quorum = is_level and are_reports_current and self._hangs.all_ranks_wait(other)
             if asks_for_next_quorum or (call.request.get("is_implied") and results.has_parted(call.replica, other)):
                 return other
         return None

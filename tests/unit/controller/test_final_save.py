@@ -27,8 +27,8 @@ class Ending(World):
             self.policy, self.supervisor, peers, training, HangDetector(300, 1), lambda: self.now, print
         )
 
-    def turn(self, number):
-        request = {"id": "final", "attempt": 1, "step": 10, "is_first": False, "silent": []}
+    def turn(self, number, **fields):
+        request = {"id": "final", "attempt": 1, "step": 10, "is_first": False, "silent": []} | fields
         return self.saves.turn(number, request, self.now)
 
     def report(self, kind, number, **result):
@@ -55,3 +55,16 @@ def test_a_replica_whose_write_has_failed_waits_for_the_peer_that_writes_in_its_
 
     world.report(Kind.CHECKPOINT_ENDED, 1, complete=True)
     assert world.turn(0) == "write"
+
+
+def test_a_replica_that_has_left_its_loop_waits_for_a_peer_whose_last_commit_is_on_its_way(world):
+    left = {"step": 11, "is_implied": True}
+    world.commit(0, 10)
+    assert world.turn(0, is_first=True, **left) == "wait"
+
+    world.commit(1, 10)
+    world.wait(2 * REPORT_LAG)
+    assert world.turn(0, is_first=True, **left) == "wait"
+
+    assert world.turn(1, **left) == "wait"
+    assert world.turn(0, is_first=True, **left) == "write"

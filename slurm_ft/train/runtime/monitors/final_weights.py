@@ -12,7 +12,6 @@ import threading
 from typing import Any
 
 from slurm_ft.train.patches import exits, observer
-from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors.own_saves import Content, content_of, has_trained_shapes, shapes_of
 from slurm_ft.train.runtime.stopping import ending
@@ -76,7 +75,9 @@ def _shapes_in_safetensors(path: str) -> set[tuple[int, ...]]:
 
 
 def _checkpoint_has_weights(folder: str) -> bool:
+    from torch.distributed.checkpoint import FileSystemReader  # the script has imported it
+
     with contextlib.suppress(OSError):  # the write has failed, or the script has moved the files
-        entries = read_checkpoint_metadata(folder).state_dict_metadata.values()
+        entries = FileSystemReader(folder).read_metadata().state_dict_metadata.values()
         return has_trained_shapes({tuple(entry.size) for entry in entries if hasattr(entry, "size")})
     return False

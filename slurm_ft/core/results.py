@@ -86,6 +86,9 @@ def why_missing(state: RunState) -> str | None:
         return None
     if why := _why_last_write_is_missing(state):
         return why
+    if state.writes.owed:
+        path, write = next(iter(state.writes.owed.items()))
+        return f"replica {write.replica} did not finish writing {path} at step {write.step}"
     if state.returns_results:
         return None
     if why := _why_first_has_failed(state):

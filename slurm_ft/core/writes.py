@@ -9,11 +9,14 @@ decides what is complete, and checkpoints.py lists the complete checkpoints.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from os.path import basename
 
 from slurm_ft.core.checkpoints import HANDOVER_PREFIX, owner_of
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.request_ids import OWN_PREFIX
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,11 @@ class WriteReport:
         """Whether the controller chooses who writes it. A write with another ID is then that of another model."""
         return self.id.startswith(HANDOVER_PREFIX)
 
+    def makes_up_for(self, start: WriteReport, path: str) -> bool:
+        """Returns whether this is the end of that write, or of a complete one to its `path`."""
+        is_its_end = (self.replica, self.attempt, self.id) == (start.replica, start.attempt, start.id)
+        return is_its_end or (self.is_complete and self.path == path)
+
     def closes(self, start: Event) -> bool:
         """Returns whether this report ends an open write: it is about the same write, or of a later attempt."""
         if start.replica != self.replica:
@@ -85,6 +93,7 @@ class Writes:
         final_writer: The replica that has completed each owner's final checkpoint.
         final_path: The path of the last complete final checkpoint.
         final_error: Why an owner's final checkpoint is missing. It counts as missing while it is being written.
+        owed: The starts of the script's own checkpoints, by path, until that or a later write there has ended.
     """
 
     open: tuple[Event, ...] = ()
@@ -94,6 +103,7 @@ class Writes:
     final_writer: Mapping[int, int | None] = field(default_factory=dict)
     final_path: str | None = None
     final_error: Mapping[int, str] = field(default_factory=dict)
+    owed: Mapping[str, WriteReport] = field(default_factory=dict)
 
     def active(self, running: Mapping[int, int]) -> list[Event]:
         """Returns the open writes whose ranks still run. `running` maps replicas to their attempts."""
@@ -106,7 +116,7 @@ class Writes:
     def observe(self, event: Event) -> Writes:
         """Returns the writes after a CHECKPOINT_STARTED or CHECKPOINT_ENDED event."""
         report = WriteReport.of(event)
-        writes = self._track_open(report)
+        writes = self._track_open(report)._track_owed(report)
         if report.error:
             writes = replace(writes, failed=writes.failed | {report.replica})
 
@@ -121,6 +131,17 @@ class Writes:
         if report.is_start:
             still_open.append(report.event)
         return replace(self, open=tuple(still_open))
+
+    def _track_owed(self, report: WriteReport) -> Writes:
+        """Nobody repeats a checkpoint such as `best` if its writer dies in the background, or at a URL."""
+        if not report.is_start:
+            owed = {path: start for path, start in self.owed.items() if not report.makes_up_for(start, path)}
+            return replace(self, owed=owed)
+        if not report.id.startswith(OWN_PREFIX) or report.is_final:
+            return self
+        # A later checkpoint or the final model takes the place of one with a number.
+        unnumbered = [path for path in report.event.data.get("files", ()) if not re.search(r"\d", basename(path))]
+        return replace(self, owed={**self.owed, **dict.fromkeys(unnumbered, report)})
 
     def _repeats_complete_model(self, report: WriteReport) -> bool:
         """Returns whether the report is from a second writer of a final model that is complete."""

@@ -17,7 +17,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,6 +24,7 @@ from functools import partial
 from slurm_ft.controller.checkpoints.deletion import delete
 from slurm_ft.core.checkpoints import SHARED, Checkpoint, Index, owner_of
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.request_ids import series_of
 from slurm_ft.core.state import RunState, State
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.coherence import refreshed
@@ -180,7 +180,7 @@ def expired(
         for checkpoint in reversed(checkpoints):
             in_use = any(checkpoint.t <= t < replaced for t in starts)
             replaced = checkpoint.t
-            name = re.sub(r"[0-9]+", "0", checkpoint.path)
+            name = series_of(checkpoint.path)
             superseded = name in series
             series.add(name)
             if checkpoint.final or not checkpoint.files or checkpoint.step in steps:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 
+from slurm_ft.core.request_ids import OWN_PREFIX
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.recovery.save_options import has_keep_saves_option
 from slurm_ft.train.runtime.monitors import protection
@@ -25,7 +26,7 @@ class OwnCheckpoints:
         count = self._counts.get(step, 0) + 1
         self._counts[step] = count
         removable = removable and has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
-        return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
+        return PendingCheckpoint(f"{OWN_PREFIX}{step}.{count}", step, own=True, final=final, removable=removable)
 
     def track_optimizer_write(self, step: int, folder: str, write: Future[bool], final: bool, id: str) -> None:
         """Makes a call of `optimizer.save` a checkpoint. It is reported if it is final or still being written."""

@@ -3,7 +3,9 @@
 import pytest
 
 from slurm_ft.core import results
+from slurm_ft.core.events import Kind
 from slurm_ft.core.state import Replica, RunState, State
+from tests.support.world import World
 
 
 @pytest.mark.parametrize(
@@ -35,3 +37,27 @@ def test_replicas_must_leave_the_loop_together(committed, fails):
     why = results.why_missing(RunState(replicas=(first, peer), uses_torchft=True, uses_steps=True))
     assert (why is not None) == fails
     assert not fails or why.startswith("replica 0 has left its loop at step 50, but replica 1 has not")
+
+
+@pytest.mark.parametrize(
+    ("path", "end", "is_missing"),
+    [
+        pytest.param("/out/best", None, True, id="lost"),
+        pytest.param("/out/best", (0, "/out/best"), False, id="written"),
+        pytest.param("/out/best", (1, "/out/best"), False, id="written by a peer"),
+        pytest.param("/out/best", (1, "/out/last"), True, id="another is written"),
+        pytest.param("/out/step-9", None, False, id="numbered"),
+    ],
+)
+def test_a_checkpoint_that_the_script_has_asked_for_must_be_written(path, end, is_missing):
+    world = World(replicas=2)
+    for number in range(2):
+        world.join(number)
+        world.quorum(number)
+    write = {"id": "own-9.1", "attempt": 1, "step": 9}
+    world.take(Kind.CHECKPOINT_STARTED, 0, files=[path], **write)
+    if end:
+        world.take(Kind.CHECKPOINT_ENDED, end[0], path=end[1], complete=True, **write)
+    first = Replica(0, ("a",), state=State.DONE, committed=99)
+    why = results.why_missing(RunState(replicas=(first,), uses_torchft=True, writes=world.supervisor.state.writes))
+    assert why == ("replica 0 did not finish writing /out/best at step 9" if is_missing else None)

@@ -9,10 +9,10 @@ numbers, once each replica has had a request since its start.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from concurrent.futures import Future
 
+from slurm_ft.core.request_ids import series_of
 from slurm_ft.train.replicas.writer_order import rank_writers
 
 NOT_ASKED = -1
@@ -35,8 +35,8 @@ class FailedWrites:
     def track(self, folder: str, write: Future[bool], is_requested: bool) -> None:
         """Watches a write, if its path is like that of a requested checkpoint."""
         if is_requested:
-            self._series.add(_series_of(folder))
-        if _series_of(folder) in self._series:
+            self._series.add(series_of(folder))
+        if series_of(folder) in self._series:
             self._uncounted.append(write)
 
     def count(self) -> int:
@@ -58,14 +58,10 @@ class FailedWrites:
         counts = self.by_member.values()
         if not any(counts) or NOT_ASKED in counts:
             return False
-        return _series_of(folder) in self._series
+        return series_of(folder) in self._series
 
     def reorder(self, own: str, ahead: Sequence[str], members: Sequence[str]) -> list[str]:
         """Returns the members that precede `own` as writers. `ahead` are those that would without failed writes."""
         own_count = self.by_member.get(own, 0)  # also for members without a count, which so keep their place
         order = rank_writers({name: self.by_member.get(name, own_count) for name in (*ahead, own, *members)})
         return order[: order.index(own)]
-
-
-def _series_of(folder: str) -> str:
-    return re.sub(r"\d+", "#", folder)

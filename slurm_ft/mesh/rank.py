@@ -12,6 +12,7 @@ from slurm_ft.mesh.worker_context import Context, context
 from slurm_ft.train.recovery.last_save import await_listing
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.runtime import managers, progress
+from slurm_ft.train.runtime.stopping import ending
 
 _has_finished = False
 """Whether this process has finished the torchft training of a training mesh."""
@@ -81,16 +82,25 @@ def _watched_training(lighthouse: str) -> Iterator[None]:
     link().send({"k": "entered", "i": context().call})
     _tell_agent("training")
     try:
-        yield
+        with _ignoring_successful_exit():
+            yield
+        ending.training_succeeded.emit()
     except BaseException as error:
-        has_succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
-        if not has_succeeded:
-            raise TrainingFailed(error) from None
+        raise TrainingFailed(error) from None
     _has_finished = managers.were_used
     managers.shut_down()
     _tell_agent("finished" if _has_finished else "waiting")
     link().send({"k": "left"})
     _await_own_checkpoint()
+
+
+@contextlib.contextmanager
+def _ignoring_successful_exit() -> Iterator[None]:
+    try:
+        yield
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise
 
 
 def _await_own_checkpoint() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _sitebuiltins
 import functools
 import os
 import sys
@@ -33,7 +34,12 @@ def before_direct_exit(callback: Callable[[], None]) -> None:
 
 
 def before_sys_exit(callback: Callable[[object], None]) -> None:
-    """Passes the argument of each call of `sys.exit` to `callback`."""
+    """Passes the argument of each call of `sys.exit`, or of the built-in `exit` or `quit`, to `callback`."""
+
+    @wrap("sys_exit", _sitebuiltins.Quitter, "__call__")
+    def quit(original: Any, self: Any, code: object = None) -> None:
+        callback(code)
+        original(self, code)
 
     @wrap("sys_exit", sys, "exit")
     def exit(original: Any, code: object = None, /) -> None:

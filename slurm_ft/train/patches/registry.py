@@ -114,7 +114,7 @@ PATCHES = {
         without="such an end counts as a failure",
     ),
     "sys_exit": _python(
-        target="sys.exit",
+        target="sys.exit and Quitter.__call__, which is the built-in exit",
         reason="Notices a failure after `optimizer.steps` has begun. Only without slurm-ft, or with `--no-hooks`.",
         without="a script that fails in its loop would write a final model",
     ),

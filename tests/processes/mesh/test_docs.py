@@ -10,6 +10,7 @@ import pytest
 
 from slurm_ft import Run
 from slurm_ft.mesh import lasting_memory
+from slurm_ft.train import last_save
 from tests.gpus.native import toolchain
 from tests.processes.mesh.manual_examples import ROOT, examples, output_of
 from tests.support.requirements import needs_torchft
@@ -97,3 +98,12 @@ def test_actor_keeps_its_tensor_across_a_restart(tmp_path: Path) -> None:
     example = textwrap.dedent(lasting_memory.__doc__.partition("across a restart:\n")[2].partition("Args:")[0])
     native = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
     assert output_of(example, tmp_path, **native) == ["2.0 2.0", "4.0 4.0"]
+
+
+def test_training_example_keeps_its_model_after_a_break(tmp_path: Path) -> None:
+    leave = "            if optimizer.current_step() == 3:\n                break\n"
+    program = TEMPLATE.read_text().replace(REPORT, leave + REPORT)
+    output = output_of(program, tmp_path, "--cluster=local", "--steps=20")
+    path = Path(output[-1].removeprefix("the model is in "))
+    assert (path / ".metadata").exists()
+    assert last_save(path.parents[1]).step == 3

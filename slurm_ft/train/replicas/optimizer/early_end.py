@@ -1,18 +1,19 @@
 """Writes the final model of a loop over `optimizer.steps` that the script has left by `break` or `return`.
 
 A generator cannot tell that from an exception, after which a collective may hang. So the write waits until the program
-has succeeded in all ranks of the replica, and takes the state as it is then. Where no such end is seen, as in a mesh,
-nothing is written, and the run needs another result (core/results.py).
+has succeeded in all ranks of the replica, and takes the state as it is then. In a training mesh, that is the end of
+`as_rank`. Where no such end is seen, nothing is written, and the run needs another result (core/results.py).
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import torch.distributed as dist
 
@@ -41,9 +42,15 @@ class _Ranks:
         """Waits until all ranks have come here. One of them may still evaluate or export the model."""
         return ReplicaGroup(lambda: self._store, self._rank, self._size, LONG_WAIT).gather(step)
 
-    def restore_process_group(self) -> None:
-        if not dist.is_initialized():
-            dist.init_process_group(self._backend, store=self._store, rank=self._rank, world_size=self._size)
+    @contextlib.contextmanager
+    def process_group(self) -> Iterator[None]:
+        """Provides a default process group. After an error, the process is about to end, and leaves it alone."""
+        if dist.is_initialized():
+            yield
+            return
+        dist.init_process_group(self._backend, store=self._store, rank=self._rank, world_size=self._size)
+        yield
+        dist.destroy_process_group()
 
 
 class _OpenLoop:
@@ -70,9 +77,8 @@ class _OpenLoop:
                     "`break` on a value that is equal in all ranks, unlike a rank's loss",
                 )
         try:
-            if self._ranks is not None:
-                self._ranks.restore_process_group()
-            self._save()
+            with self._ranks.process_group() if self._ranks else contextlib.nullcontext():
+                self._save()
         except BaseException:  # torch's CheckpointException is no Exception
             print(f"slurm-ft: the final model was not written at the script's exit: {HINT}", file=sys.stderr)
             raise
@@ -85,7 +91,7 @@ _has_failed = False
 def watch(sync: Step, save: Callable[[], None]) -> None:
     """Calls `save` when the program has succeeded, unless `forget` or another loop comes first."""
     global _open
-    if env.MESH_RANK not in os.environ:
+    if env.MESH_RANK not in os.environ:  # a default mesh may well call the function again, to train on
         _open = _OpenLoop(sync, save)
         _watch_exit()
 
@@ -99,6 +105,7 @@ def forget() -> None:
 def _watch_exit() -> None:
     if progress.channel() is not None and automatic.has_hooks():
         ending.succeeded.subscribe(_on_success, first=True)
+        ending.training_succeeded.subscribe(_on_success)
     else:
         exits.before_sys_exit(_on_sys_exit)
         atexit.register(_on_exit)

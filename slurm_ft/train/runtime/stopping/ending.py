@@ -17,6 +17,8 @@ TRACEBACK_GRACE = 0.2
 """Seconds for printing the traceback, if the other ranks are needed for a just-in-time checkpoint."""
 
 succeeded: Publisher[Callable[[], None]] = Publisher()
+training_succeeded: Publisher[Callable[[], None]] = Publisher()
+"""The end of `as_rank` in a training mesh, whose process lives on."""
 crashed: Publisher[Callable[[], None]] = Publisher()
 """Its subscribers start just-in-time checkpoints."""
 _errors: list[BaseException] = []

@@ -271,7 +271,7 @@ class Controller:
                 self.training,
                 self._hangs,
                 self._clock,
-                self.stopper.stop,
+                self.stopper.fail,
                 self.checkpoints.stalled.replicas,
             ),
             training=self.training,

@@ -155,6 +155,8 @@ class Dispatcher:
             self.supervisor.record(Kind.MEMORY_SHORT, replica, attempt=report.get("attempt"))
         if report["type"] == "unfinished":
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
+        elif report["type"] == "mistake":
+            self.stopper.fail(report["what"])
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
             self.checkpoints.unverified.withdraw_suspect()

@@ -12,12 +12,12 @@ from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import SaveRequests, save_request
-from slurm_ft.core import saves
+from slurm_ft.core import notes, saves
 from slurm_ft.core.events import Kind
-from slurm_ft.core.reasons import Reason
+from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
-from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN
 from slurm_ft.slurm.views import Preemption
 
 TIME_LIMIT_WINDOW = (-2.0, 90.0)
@@ -73,6 +73,14 @@ class Stopper:
         if not self.supervisor.state.stop and not has_finished:
             self.save(why, timeout)
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
+
+    def fail(self, mistake: str) -> None:
+        """Saves, and ends the run for good, because of a mistake in its script. Many ranks may report the same."""
+        state = self.supervisor.state
+        if state.is_mesh:  # only its client ends a process mesh
+            self.supervisor.record(Kind.NOTE, **notes.rank_warning(Reason.MISTAKE, mistake))
+        elif state.stop_reason not in WRONG_TRAINING:
+            self.stop(mistake, EXIT_PERMANENT, Reason.MISTAKE)
 
     def stop_mesh(self, why: str, code: int) -> None:
         """Stops the run on behalf of a mesh's client, unless it is stopping already."""

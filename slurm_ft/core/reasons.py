@@ -22,8 +22,9 @@ class Reason(StrEnum):
     REFUSED = "refused"  # a rank has found that it would not continue the same training
     DIVERGED = "diverged"  # the replicas have different weights, and cannot be healed
     SAME_BATCHES = "same_batches"  # the replicas of a new run train the same data
+    MISTAKE = "mistake"  # the script would give a wrong result after a restart, or has begun to
     OTHER = "other"
 
 
-WRONG_TRAINING = frozenset({Reason.DIVERGED, Reason.SAME_BATCHES})
+WRONG_TRAINING = frozenset({Reason.DIVERGED, Reason.SAME_BATCHES, Reason.MISTAKE})
 """A stop for these reasons overrides any other, and fails the run even if its replicas finish."""

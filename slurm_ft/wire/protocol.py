@@ -140,6 +140,10 @@ class BatchDigest(_RankReport, rank_packets.BatchDigest):
     type: Literal["batch_digest"]
 
 
+class Mistake(_RankReport, rank_packets.Mistake):
+    type: Literal["mistake"]
+
+
 class Unfinished(_RankReport, rank_packets.Unfinished):
     type: Literal["unfinished"]
 
@@ -309,6 +313,7 @@ Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Logged | Cleared | Injected | SaveAsked | Saved | CheckpointReport | LauncherStarted
     | PatchWarning | Unfinished | NonFiniteGradient | JitReport | Positions | BatchDigest | CollectiveTimeout
+    | Mistake
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

@@ -51,6 +51,12 @@ class Refused(_Packet):
     what: str
 
 
+class Mistake(_Packet):
+    """The script has a mistake that no restart cures, and that concerns all replicas."""
+
+    what: str
+
+
 class Unfinished(_Packet):
     """The program has exited with code 0, but its preset shows that the training must continue in another job.
 
@@ -386,6 +392,7 @@ FORWARDED: dict[str, type[_Packet]] = {
     "loop": Loop,
     "member": Member,
     "member_left": _Packet,
+    "mistake": Mistake,
     "note": Note,
     "quorum": Quorum,
     "stepped": Stepped,
@@ -426,6 +433,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["crashed"], **fields: Unpack[Crashed]) -> None: ...
     @overload
     def __call__(self, kind: Literal["refused"], **fields: Unpack[Refused]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["mistake"], **fields: Unpack[Mistake]) -> None: ...
     @overload
     def __call__(self, kind: Literal["unfinished"], **fields: Unpack[Unfinished]) -> None: ...
     @overload

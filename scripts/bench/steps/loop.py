@@ -60,6 +60,7 @@ def main(wrapper: str) -> None:
         from slurm_ft.train import ReplicatedOptimizer
 
         optimizer = ReplicatedOptimizer(model, optimizer)
+        assert optimizer.current_step() == 0  # the loop below is that of stock PyTorch
     for step in range(1, STEPS + 1):
         recording.begin_step(step)
         tokens = torch.randint(VOCABULARY, (4,)).cuda()

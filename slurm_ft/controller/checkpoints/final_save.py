@@ -37,7 +37,6 @@ from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.timeouts import GRACE_FACTOR
-from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.wire.protocol import FinalSave, LoadFinalModel, Turn
 
 
@@ -45,7 +44,7 @@ class FinalSaves:
     """Answers the replicas that ask whether they are to write the final model.
 
     `clock` is that of the event log, and `now` is from time.monotonic(). `stalled` returns the replicas beside which a
-    second writer may start. `stop` saves, and ends the run with a reason and an exit code.
+    second writer may start. `fail` saves, and ends the run because of the script's mistake.
     """
 
     def __init__(
@@ -56,10 +55,10 @@ class FinalSaves:
         training: TrainingTracker,
         hangs: HangDetector,
         clock: Callable[[], float],
-        stop: Callable[[str, int], None],
+        fail: Callable[[str], None],
         stalled: Callable[[], Collection[int | None]] = set,
     ) -> None:
-        self._stop = stop
+        self._fail = fail
         self._callers: set[tuple[int, int]] = set()  # the replicas that have asked, each with its attempt
         self._stalled = stalled
         self._supervisor = supervisor
@@ -111,7 +110,7 @@ class FinalSaves:
         election = self._election
         election.note_candidate(call)
         if other := self._goes_on_without(call):
-            self._stop(results.describe_parting(call.replica, other), EXIT_PERMANENT)
+            self._fail(results.describe_parting(call.replica, other))
             return "leave"
         match standing_of(call, election.ending_steps, self._clock()):
             case Standing.RESERVE:

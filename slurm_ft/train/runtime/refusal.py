@@ -39,6 +39,11 @@ def refuse(cause: str, hint: str) -> NoReturn:
         os._exit(EXIT_PERMANENT)
 
 
+def end_run(cause: str, hint: str) -> None:
+    """Has all replicas save, and then fails the run. This rank trains on until then."""
+    progress.send("mistake", what=f"{cause}; {hint}")
+
+
 def refuse_new_run(key: str, cause: str, hint: str) -> None:
     """Like `refuse`, but returns in a run that an earlier job has begun without this refusal, which `key` names."""
     from slurm_ft.run_folder.submission import read_submission  # the hooks must load in an old Python

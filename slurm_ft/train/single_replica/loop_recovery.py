@@ -30,9 +30,9 @@ from slurm_ft.train.single_replica.journal import JournaledTraining
 from slurm_ft.train.single_replica.script_checkpoints import ScriptCheckpoints, warn_of_no_record
 from slurm_ft.train.single_replica.state import parallelism
 from slurm_ft.train.single_replica.state.epochs import Epochs
-from slurm_ft.train.single_replica.state.plain_values import Values
 from slurm_ft.train.single_replica.step_state import StepState
 from slurm_ft.train.state import datasets
+from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.util import kept_files, lookup
 from slurm_ft.util.debug_log import debug

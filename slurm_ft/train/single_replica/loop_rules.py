@@ -20,7 +20,7 @@ from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.monitors.warm_up import WARM_UP_STEPS
 from slurm_ft.train.runtime.program import is_called_by
 from slurm_ft.train.single_replica.journal import JournaledTraining
-from slurm_ft.train.single_replica.state.plain_values import Values
+from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.rng import GeneratorState
 from slurm_ft.train.state.training_state import TrainingState
 
@@ -101,7 +101,7 @@ class LoopRules:
 def _may_hold_position(part: Any) -> bool:
     """Returns whether an entry of `extra` may be a loader or a counter. That holds for any class of the script's."""
     if isinstance(part, Values):
-        return any(type(value) is int for value in part.state_dict().values())
+        return part.has_counter()
     is_known = isinstance(part, (torch.nn.Module, torch.optim.lr_scheduler.LRScheduler, GeneratorState))
     is_scaler = any(kind.__name__ == "GradScaler" for kind in type(part).__mro__)  # its module varies with torch
     return not (is_known or is_scaler)

@@ -73,7 +73,9 @@ def test_a_loop_that_is_left_at_a_stop_has_not_finished(run):
 
 @pytest.mark.parametrize("min_replicas", [1, 2], ids=["peer trains", "peer waits"])
 def test_a_peer_writes_for_a_killed_writer_whose_restart_then_sees_trained_weights(run, min_replicas):
-    run.start("--replicas=2", f"--min-replicas={min_replicas}", command=command("--exports", "--pause=0.1"))
+    run.start(
+        "--replicas=2", f"--min-replicas={min_replicas}", command=command("--exports", "--declares", "--pause=0.1")
+    )
     code, log = run.ended()
     assert code == 0, log
     assert_step(run.folder / "best", steps_loop.BEST_STEP)
@@ -84,6 +86,17 @@ def test_a_peer_writes_for_a_killed_writer_whose_restart_then_sees_trained_weigh
     for step, weights, twin in exports:
         torch.testing.assert_close([weights, twin], [history[step]] * 2, rtol=0, atol=1e-12)
     assert_step(final(run), int((run.folder / "last-step").read_text()))
+
+
+def test_a_best_loss_outside_extra_ends_the_run_which_goes_on_once_it_is_declared(run):
+    code, log = run.start("--replicas=2", command=command("--best-at=2", "--pause=0.05")).ended()
+    assert code == EXIT_PERMANENT and "saves `model_best.pt`, but optimizer.extra has no best loss" in log
+    total = last_save(run.paths.root).step + 3
+    code, log = run.start(
+        "--replicas=2", command=command("--declares", f"--best-at={total}", f"--steps={total}")
+    ).ended()
+    assert code == 0, log
+    assert_step(final(run), total)
 
 
 def test_a_finished_run_refuses_a_change_unless_there_is_more_to_train(run):

@@ -218,7 +218,7 @@ def test_compiled_clipping_sees_the_average(start_run):
 def as_from_an_earlier_release(optimizer):
     state = optimizer.state_dict()
     loop = json.loads(state["slurm_ft"])
-    del loop["checks_order"]
+    del loop["is_checked"]
     optimizer.load_state_dict(state | {"slurm_ft": json.dumps(loop)})
     optimizer.load_state_dict(optimizer.state_dict())  # its later checkpoints too
 

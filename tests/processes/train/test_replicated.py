@@ -84,6 +84,8 @@ def test_different_learning_rates_are_an_error(start_run):
     ranks = [run.start(workers.own_learning_rate, replica=replica)[0] for replica in range(2)]
     assert run.join(ranks[1:]) == [1]
     assert 'register the scheduler with `optimizer.extra["schedule"]' in run.log(1)
+    [mistake] = run.agent.wait(lambda event: event["type"] == "mistake")
+    assert "the learning rate" in mistake["what"]
 
 
 def test_heal_carries_values_of_any_type(start_run):

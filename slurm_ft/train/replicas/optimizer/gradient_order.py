@@ -84,7 +84,7 @@ class GradientOrder:
         return all(parameter.grad is None for parameter in self._parameters())
 
     def _refuse(self, text: str, hint: str) -> None:
-        if self._step.state.checks_order:
+        if self._step.state.is_checked:
             raise UsageError(text, hint)
         warn("gradient_order", f"{text}; {hint}")
 
@@ -182,7 +182,7 @@ class GradientOrder:
         return self._iteration_has_step or self._step.global_batch
 
     def _average(self) -> None:
-        if not self._step.state.checks_order:
+        if not self._step.state.is_checked:
             text = "this training began with a release in which each replica clips its own gradient, and goes on so"
             warn("own_clipping", f"{text}; to clip the average, call optimizer.average_gradients() first")
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol, SupportsIndex
 
@@ -23,7 +23,9 @@ from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.on_save import on_save_by_default
 from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
 from slurm_ft.train.replicas.optimizer import early_end, old_results
+from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
+from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
@@ -46,10 +48,6 @@ class Optimizer(Protocol):
     sync: Step
 
     def save(self, *, blocking: bool = True, final: bool = False) -> str: ...
-
-    def save_after_early_end(self) -> None: ...
-
-    def has_loaded_own_checkpoint(self) -> bool: ...
 
     def load(self, path: str) -> None: ...
 
@@ -102,15 +100,25 @@ class Loop:
                 "load `last_save().path` before optimizer.steps(), including the optimizer's state_dict()",
             )
 
-    def iterate(self) -> Iterator[int]:
+    def iterate(
+        self, folder: CheckpointFolder, best_files: BestFiles, save_after_early_end: Callable[[], None]
+    ) -> Iterator[int]:
         """Yields the remaining steps, and then saves the final model."""
+        self._prepare(folder)
+        early_end.watch(self._optimizer.sync, save_after_early_end)
+        with best_files.watching():
+            yield from self._remaining_steps()
+        self._optimizer.save(final=True)
+
+    def _prepare(self, folder: CheckpointFolder) -> None:
+        """Checks the resumed state, and completes it with what the script has created since."""
         sync = self._optimizer.sync
         saver = local_saver()
         saves_here = saver is not None and saver.used_by_script
         if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone
             optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
-        self._refuse_old_result()
+        self._refuse_old_result(folder)
         self._watch_schedule()
         if sync.state.ended_total != self._total:  # the user has extended the training
             sync.state.ended_total = None
@@ -118,7 +126,10 @@ class Loop:
             progress.send("loop", has_left=False)
         sync.complete_preview()
         sync.state.restore_schedulers()
-        early_end.watch(sync, self._optimizer.save_after_early_end)
+
+    def _remaining_steps(self) -> Iterator[int]:
+        sync = self._optimizer.sync
+        saver = local_saver()
         while (step := sync.current_step()) < self._total:
             if sync.state.ended_total == self._total:  # it has loaded the final model of a loop with a `break`
                 warn("ended_early", f"the training has already ended at step {step}; to train on, change its total")
@@ -136,7 +147,6 @@ class Loop:
                 yield step
 
             self._end_iteration(step, votes)
-        self._optimizer.save(final=True)
 
     def _watch_schedule(self) -> None:
         """Has the first rates after a resume checked. A finished training may well go on with a new schedule."""
@@ -146,7 +156,7 @@ class Loop:
         if not retry(read_submission, RunPaths(self._run)).force_resume:
             sync.state.rates.watch_resume(sync.manager.current_step())
 
-    def _refuse_old_result(self) -> None:
+    def _refuse_old_result(self, folder: CheckpointFolder) -> None:
         """Ends the run if there is nothing to train, and the loaded model would pass for the result of this script."""
         sync = self._optimizer.sync
         step = sync.manager.current_step()
@@ -159,7 +169,7 @@ class Loop:
             return
         # A script's own checkpoint may be of the last step, if the job has ended before its final model.
         is_final_model = sync.state.ended_total is not None
-        is_model_of_other_training = is_final_model and not self._optimizer.has_loaded_own_checkpoint()
+        is_model_of_other_training = is_final_model and not folder.has_loaded_one
         if step > self._total or is_model_of_other_training:
             old_results.refuse_loaded_model(step, self._total)
 

@@ -1,17 +1,14 @@
-"""Keeps an earlier model from passing for the result of `optimizer.steps`, and from being overwritten by it."""
+"""Keeps an earlier model from passing for the result of `optimizer.steps`."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.train.recovery.last_save import LastSave
 from slurm_ft.train.runtime import refusal
-from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.world import results
-from slurm_ft.util import kept_files, lookup
 from slurm_ft.util.storage import retry
 
 
@@ -40,13 +37,3 @@ def refuse_loaded_model(step: int, total: int) -> None:
         f"pass a total of {step + total} to train on, or load only the weights, with model.load_state_dict(), to begin "
         "at step 0",
     )
-
-
-def set_aside_model(path: str) -> None:
-    """Moves the checkpoint at `path` away, if there is one. This is a collective."""
-
-    def move() -> None:
-        if lookup.is_file(Path(path, ".metadata")):
-            print(f"slurm-ft: the earlier model is now in {kept_files.set_aside(Path(path))}", file=sys.stderr)
-
-    collectives.replica().broadcast(move)

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.state.codec import SCALARS
+from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import State, Stateful
 
 MAX_SMALL_VALUES = 1000
@@ -76,9 +77,15 @@ def _copy_to_host(state: State) -> Callable[[], State]:
     return lambda: map_tensors(lambda tensor: tensor.to(devices[tensor], copy=True), copied)
 
 
+def is_scheduler_or_scaler(part: Stateful) -> bool:
+    return _is_scheduler(part) or isinstance(part, torch.amp.GradScaler)
+
+
 def may_be_position(part: Stateful) -> bool:
     """Returns whether an entry of `extra` may hold the position of the script's own data."""
-    if _is_scheduler(part) or isinstance(part, torch.amp.GradScaler):
+    if isinstance(part, Values):
+        return part.has_counter()
+    if is_scheduler_or_scaler(part):
         return False
     return not _has_float_tensors(part.state_dict())
 

@@ -35,13 +35,15 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer import early_end, old_results, rate_history
+from slurm_ft.train.replicas.optimizer import early_end, rate_history
+from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
 from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.plain_step import LoneManager, PlainStep, require_only_replica
+from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles, StepReads
 from slurm_ft.train.replicas.optimizer.saving import Save
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import Step, StepPhase
@@ -68,7 +70,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     Args:
         model: The model, already on its device and wrapped in DDP or FSDP.
         optimizer: An optimizer over the model's parameters, or a list of optimizers that step together.
-        extra: Other training state by name, such as an EMA: objects with `state_dict` and `load_state_dict`.
+        extra: Other training state by name, such as an EMA: dicts, and objects with `state_dict` and `load_state_dict`.
             torch's schedulers that are built on these optimizers are included without being listed.
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
         restores_data: Whether the script's data continues after a resume by itself, for example because it follows
@@ -86,7 +88,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
-        extra: Mapping[str, Stateful] | None = None,
+        extra: Mapping[str, Stateful | dict[str, Any]] | None = None,
         manager: Manager | None = None,
         *,
         restores_data: bool = False,
@@ -110,9 +112,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if clips_average and may_have_peers:
             self.sync.order.watch_clipping()
         self._graph_guard = GraphGuard()
-        self._folder = f"{RankInfo.from_environ().run or '.'}/checkpoints"
-        self._loaded = ""  # the path of the last `load`
-        self._has_written_final = False
+        self._folder = CheckpointFolder()
+        self._step_reads = StepReads(state, has_own_manager=manager is not None)
+        self._best_files = BestFiles(state)
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
@@ -123,12 +125,12 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         return getattr(self.optim, name)
 
     @property
-    def extra(self) -> dict[str, Stateful]:
+    def extra(self) -> dict[str, Any]:
         """Other training state by name, which is sent to restarted replicas and written to checkpoints."""
-        return self.sync.state.extra
+        return self.sync.state.declared
 
     @extra.setter
-    def extra(self, extra: dict[str, Stateful]) -> None:
+    def extra(self, extra: dict[str, Any]) -> None:
         self.sync.state.extra = extra
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -142,6 +144,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
     def current_step(self) -> int:
         """Returns the number of committed training steps. Base the loop counter and the data position on it."""
+        self._step_reads.on_read()
         return self.sync.current_step()
 
     def steps(
@@ -180,10 +183,11 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         loop = Loop(self, total, seed, rank)
         self.sync.loop_total = int(total)
         if folder is not None:
-            self._folder = absolute(os.fspath(folder))
+            self._folder.path = absolute(os.fspath(folder))
         self.sync.is_seeded = seed is not None
+        self._step_reads.on_read()
         loop.resume()
-        return loop.iterate()
+        return loop.iterate(self._folder, self._best_files, self._save_after_early_end)
 
     # -- training step
 
@@ -225,6 +229,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             self.sync.average()
         committed = self.sync.phase is StepPhase.COMMITTED
         if committed:
+            self._step_reads.on_commit()
             self._check_schedule()
         if self.sync.applies:
             self.sync.check_averaged()
@@ -237,7 +242,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
     def _check_schedule(self) -> None:
         state = self.sync.state
-        resumed_at = state.rates.add(self.current_step(), state.learning_rate())
+        resumed_at = state.rates.add(self.sync.current_step(), state.learning_rate())
         if resumed_at is not None:
             refusal.refuse(rate_history.CAUSE.format(resumed_at), rate_history.HINT)
 
@@ -342,30 +347,20 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync.state.roll_back(final=False)
         if final:
             early_end.forget()
-        if path is None:
-            path = self._final_path() if final else f"{self._folder}/step-{self.current_step()}"
-        folder = absolute(os.fspath(path))
+        if path is not None:
+            folder = absolute(os.fspath(path))
+        elif final:
+            folder = self._folder.claim_final(has_trained=self.manager.syncs > 0)
+        else:
+            folder = self._folder.path_of(self.sync.current_step())
+        self._best_files.check(folder)
         Save(self.sync, self._checkpoints, folder, blocking, final).run()
         return folder
 
-    def save_after_early_end(self) -> None:
-        """Writes the final model of a loop that the script has left. It is not for scripts."""
+    def _save_after_early_end(self) -> None:
         self.sync.state.roll_back(final=False)
-        Save(self.sync, self._checkpoints, self._final_path(), blocking=True, final=True, is_implied=True).run()
-
-    def has_loaded_own_checkpoint(self) -> bool:
-        """Returns whether `load` has read from the folder of `steps`. It is not for scripts."""
-        return self._loaded.startswith(f"{absolute(self._folder)}/")
-
-    def _final_path(self) -> str:
-        """Returns the default path of the final model. Without a run folder, an earlier training may have used it."""
-        path = absolute(f"{self._folder}/final")
-        is_first = not self._has_written_final
-        self._has_written_final = True
-        is_same_model = self._loaded == path and not self.manager.syncs
-        if is_first and not is_same_model and RankInfo.from_environ().run is None:
-            old_results.set_aside_model(path)
-        return path
+        folder = self._folder.claim_final(has_trained=True)
+        Save(self.sync, self._checkpoints, folder, blocking=True, final=True, is_implied=True).run()
 
     def write_own_state(self, folder: str) -> None:
         """Writes a checkpoint of this replica, whose weights differ from its peers'. It is not for scripts."""
@@ -384,7 +379,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self._undo_preview()
         debug(f"loading {path}, which the script has chosen; a peer that is ahead replaces it")
         self._checkpoints.load(os.fspath(path))
-        self._loaded = absolute(os.fspath(path))
+        self._folder.loaded = absolute(os.fspath(path))
         self._after_load()
 
 

@@ -7,7 +7,13 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.runtime import refusal
 
+RATE_HINT = (
+    "compute it from `optimizer.current_step()`, and not from a counter of your own, or register the scheduler with "
+    '`optimizer.extra["schedule"] = scheduler` unless it is from torch. A scheduler\'s metric must be equal in all '
+    "replicas"
+)
 NOT_UP_TO_DATE = 0
 """The age of a member that has jumped or is being healed. It neither compares its state nor writes a checkpoint."""
 
@@ -51,12 +57,14 @@ def find_differing(unverified: Sequence[Row], verified: Sequence[Row]) -> list[R
 
 
 def check_learning_rate(own: Row, verified: Sequence[Row], step: int | None) -> None:
-    """Raises UsageError if the learning rate in `own` differs from that of the oldest verified member."""
+    """Ends the run, and raises UsageError, if the rate in `own` differs from that of the oldest verified member.
+
+    Otherwise only this replica would fail, and its peers would finish without its share of the data.
+    """
     oldest = max(verified, key=lambda row: row.age)
-    if not math.isclose(own.learning_rate, oldest.learning_rate):
-        raise UsageError(
-            f"the learning rate at step {step} is {own.learning_rate:g} here and "
-            f"{oldest.learning_rate:g} in another replica: compute it from `optimizer.current_step()`, and not from a "
-            'counter of your own, or register the scheduler with `optimizer.extra["schedule"] = scheduler` unless it '
-            "is from torch. A scheduler's metric must be equal in all replicas"
-        )
+    if math.isclose(own.learning_rate, oldest.learning_rate):
+        return
+    rates = f"{own.learning_rate:g} in one replica and {oldest.learning_rate:g} in another"
+    cause = f"the learning rate at step {step} is {rates}"
+    refusal.end_run(cause, RATE_HINT)
+    raise UsageError(cause, RATE_HINT)

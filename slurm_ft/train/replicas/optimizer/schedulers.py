@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.schedulers import nested_schedulers, observe_schedulers
-from slurm_ft.train.replicas.optimizer import plain_values
+from slurm_ft.train.replicas.optimizer import json_values
 from slurm_ft.train.state.shards import State, Stateful
 
 SCHEDULED_OPTIONS = ("lr", "momentum", "betas")
@@ -45,20 +45,20 @@ class AdoptedScheduler:
         self.optimizer = scheduler.optimizer
 
     def state_dict(self) -> Any:
-        return plain_values.encode(self._own_state())
+        return json_values.encode(self._own_state())
 
     def load_state_dict(self, state: Any) -> None:
         own = self._own_state()
-        if state == plain_values.encode(own):
+        if state == json_values.encode(own):
             return
         load = vars(self._scheduler).update if self._uses_attributes else self._scheduler.load_state_dict
-        load(plain_values.decode(state, own))
+        load(json_values.decode(state, own))
 
     def is_up_to(self, state: Any) -> bool:
         """Returns whether the script has advanced the scheduler at least as far as `state`."""
         own = self._own_state()
         position = _position(own)
-        return position > 0 and position >= _position(plain_values.decode(state, own))
+        return position > 0 and position >= _position(json_values.decode(state, own))
 
     def has_advanced(self) -> bool:
         schedulers = [self._scheduler, *nested_schedulers(self._scheduler)]

@@ -22,6 +22,7 @@ from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.codec import SCALARS
+from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import (
     State,
     Stateful,
@@ -37,16 +38,18 @@ class ReplicatedState(TrainingState):
     """A model, its optimizers and schedulers, the script's `extra` objects, the loss scale and the data position.
 
     Attributes:
+        declared: The script's `optimizer.extra`.
         data: The loaders' positions at the last commit, as JSON values that are replaced and never modified.
         samplers: The StepSamplers, whose positions also advance in steps that do not commit.
         buffers: Set while a GlobalBatchLoader computes a step.
         ended_total: In a final model, the total of the `optimizer.steps` that has ended with it, maybe by a `break`.
         was_loaded: Whether it has come from a checkpoint.
-        checks_order: False if the training began with a release that lacked gradient_order.py.
+        is_checked: False if the training began with a release that lacked the refusals of gradient_order.py and
+            plain_variables.py. They must not strand it.
     """
 
     def __init__(
-        self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], extra: dict[str, Stateful]
+        self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], extra: dict[str, Any]
     ) -> None:
         super().__init__([model], optimizers, extra=extra)
         self.model = model
@@ -57,7 +60,7 @@ class ReplicatedState(TrainingState):
         self.schedulers = Schedulers(self._groups, lambda: list(self.extra.values()))
         self.rates = RateHistory()
         self.data: State = {}
-        self.checks_order = True
+        self.is_checked = True
         self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.buffers: StepBuffers | None = None
@@ -67,6 +70,15 @@ class ReplicatedState(TrainingState):
         self._small_entries = SmallEntries()
         self._rollback: Rollback | None = None
         self._reserved: list[dict[int, State]] = []  # see `reserve`
+
+    @property
+    def extra(self) -> dict[str, Stateful]:
+        """The entries of `declared`, with `state_dict` and `load_state_dict` also for a plain dict."""
+        return {name: Values(part) if type(part) is dict else part for name, part in self.declared.items()}
+
+    @extra.setter
+    def extra(self, extra: dict[str, Any]) -> None:
+        self.declared = extra
 
     def device(self) -> torch.device:
         return self._device
@@ -154,7 +166,7 @@ class ReplicatedState(TrainingState):
     def loop_state(self) -> State:
         """Returns the JSON values that a checkpoint needs besides the script's own objects."""
         return {
-            "checks_order": self.checks_order,
+            "is_checked": self.is_checked,
             "data": self.data,
             "scaler": self.loss_scale.state_dict(),
             "schedulers": self.schedulers.state_dict(),
@@ -176,7 +188,7 @@ class ReplicatedState(TrainingState):
         self.data = state.get("data", {})
         self.ended_total = state.get("ended_total")
         self._rollback = None
-        self.checks_order = state.get("checks_order", False)
+        self.is_checked = state.get("is_checked", False)
         self.loss_scale.load_state_dict(state.get("scaler", {}))
         self.rates.load_state_dict(state.get("rates", {}))
         self.schedulers.load_state_dict(state.get("schedulers"))

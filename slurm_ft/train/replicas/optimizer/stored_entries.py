@@ -25,6 +25,7 @@ from torch.distributed.tensor import DTensor
 from slurm_ft.train.replicas.optimizer import rank_values
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.state.codec import SCALARS
+from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import State
 
 LAYOUTS_KEY = "entry_layouts"
@@ -62,6 +63,11 @@ class StoredEntries:
         `contents` lacks these values, so that it can be read as well.
         """
         layouts = dict(self.layouts()) | dict(saved)
+        for name, part in self._state.extra.items():
+            path = f"extra.{name}"
+            is_stored = path in saved or any(key.startswith(f"{path}.") for key in stored)
+            if isinstance(part, Values) and not is_stored:  # plain_variables.py has asked the script to add it
+                layouts[path] = _describe({})
         values = {}
         for path, (owner, key) in self._places.items():
             del owner[key]

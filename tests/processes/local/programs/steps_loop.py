@@ -2,6 +2,7 @@
 
 import argparse
 import copy
+import math
 import os
 import signal
 import sys
@@ -62,6 +63,9 @@ def train(options):
     if options.exports:
         optimizer.extra["twin"] = twin = make_model()
         sys.addaudithook(die_in_first_write)
+    stats = {"best": math.inf}
+    if options.declares:
+        optimizer.extra["stats"] = stats
 
     for count, step in enumerate(optimizer.steps(options.steps)):
         if options.warms_up:
@@ -75,15 +79,19 @@ def train(options):
         done = optimizer.current_step()
         if options.exports:
             twin.load_state_dict(model.state_dict())
-            if has_committed and done == BEST_STEP:
+            loss = torch.tensor(abs(done - BEST_STEP), dtype=torch.float64)
+            if has_committed and done >= BEST_STEP and loss < stats["best"]:
+                stats["best"] = loss
                 optimizer.save("best")
             if has_committed and is_restart and not Path("last-step").exists():
                 Path("last-step.new").write_text(str(done + 3))
                 Path("last-step.new").rename("last-step")
             if Path("last-step").exists() and done >= int(Path("last-step").read_text()):
                 break
+        if done == options.best_at and global_rank() == 0:
+            torch.save(model.state_dict(), "model_best.pt")
         if done == options.fail_at:
-            sys.exit(1)
+            exit(1)
         is_leaver = options.leaver in (None, global_rank())
         if (done == options.leave_at and is_leaver) or signals:
             return
@@ -96,6 +104,8 @@ def main():
     parser.add_argument("--leave-at", type=int)
     parser.add_argument("--leaver", type=int)
     parser.add_argument("--warms-up", action="store_true")
+    parser.add_argument("--declares", action="store_true")
+    parser.add_argument("--best-at", type=int)
     parser.add_argument("--fail-at", type=int)
     parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--pause", type=float, default=0.0)

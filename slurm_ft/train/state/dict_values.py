@@ -1,4 +1,4 @@
-"""Lets a plain dict be part of a `keep` loop's state."""
+"""Lets a plain dict be an entry of `extra`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ class Values:
 
     def __init__(self, values: State) -> None:
         self._values = values
+
+    def has_counter(self) -> bool:
+        return any(type(value) is int for value in self._values.values())
 
     def state_dict(self) -> State:
         return dict(self._values)

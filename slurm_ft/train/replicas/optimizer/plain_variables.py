@@ -1,0 +1,118 @@
+"""Ends a training whose script keeps its step or its best loss where a restart would lose it.
+
+The variables themselves are out of sight, so each rule concludes from what the script does, and from an `extra` that
+has no place for the value. The run saves before it ends. A training that an earlier release has begun is left alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from slurm_ft import env
+from slurm_ft.train.patches import observer
+from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler_or_scaler, may_be_position
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
+from slurm_ft.train.runtime.rank_info import RankInfo
+
+STEPS_TO_READ = 3
+"""By so many commits, a loop that follows the committed step has asked for it."""
+OWN_STEP = "the loop counts its own steps, so a restarted replica would count from 0 again and train past the end"
+OWN_STEP_HINT = (
+    "write `for step in optimizer.steps(total)`, or read optimizer.current_step() in the loop's first step; see "
+    "`slurm-ft docs replicas converting-a-ddp-loop`"
+)
+BEST_NAME = re.compile(r"(\D*[^a-z\d])?best([^a-z\d]\D*)?")
+"""A name with a number is another in each save, and so overwrites nothing."""
+OWN_BEST = (
+    "the script saves `{}`, but optimizer.extra has no best loss, so a restart would replace it with a worse model"
+)
+OWN_BEST_HINT = (
+    'write `optimizer.extra["stats"] = stats = {"best": math.inf}` before the loop, and compare and update '
+    '`stats["best"]` in all ranks; see `slurm-ft docs replicas an-evaluation-with-a-best-model`'
+)
+
+
+class StepReads:
+    """Watches whether a script with several replicas asks for the committed step.
+
+    A script with a Manager of its own may ask that instead, and in a default mesh the client may count the steps.
+    """
+
+    def __init__(self, state: ReplicatedState, has_own_manager: bool) -> None:
+        self._state = state
+        has_peers = RankInfo.from_environ().replicas > 1
+        self._is_awaited = has_peers and not has_own_manager and env.MESH_RANK not in os.environ
+        self._commits = 0
+
+    def on_read(self) -> None:
+        self._is_awaited = False
+
+    def on_commit(self) -> None:
+        self._commits += 1
+        if not self._is_awaited or self._commits < STEPS_TO_READ:
+            return
+        self._is_awaited = False
+        may_have_counter = any(map(may_be_position, self._state.extra.values()))
+        if self._state.is_checked and not may_have_counter:
+            refusal.end_run(OWN_STEP, OWN_STEP_HINT)
+
+
+class BestFiles:
+    """Watches the saves within a loop over `optimizer.steps` for one that is named as the best."""
+
+    def __init__(self, state: ReplicatedState) -> None:
+        self._state = state
+        self._is_watching = False
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        if progress.channel() is None:  # without slurm-ft, nothing restarts
+            yield
+            return
+        self._is_watching = True
+        observer.before_save.subscribe(self._before_save)
+        observer.before_write.subscribe(self._before_write)
+        observer.before_rename.subscribe(self._before_rename)
+        try:
+            yield
+        finally:
+            self._is_watching = False
+            observer.before_save.unsubscribe(self._before_save)
+            observer.before_write.unsubscribe(self._before_write)
+            observer.before_rename.unsubscribe(self._before_rename)
+
+    def check(self, path: str) -> None:
+        """Judges a checkpoint that is about to be written to `path`."""
+        name = os.path.basename(path)
+        if not self._is_watching or not BEST_NAME.fullmatch(name.lower()):
+            return
+        self._is_watching = False
+        if self._state.is_checked and not any(map(_may_hold_loss, self._state.extra.values())):
+            refusal.end_run(OWN_BEST.format(name), OWN_BEST_HINT)
+
+    def _before_save(self, file: Any, saved: Any) -> None:
+        self.check(observer.path_of(file) or "")
+
+    def _before_write(self, path: str, flags: int) -> None:
+        if is_checkpoint_name(path):  # such as a copy of the last checkpoint
+            self.check(path)
+
+    def _before_rename(self, source: str, target: str) -> None:
+        self._before_write(target, 0)
+
+
+def _may_hold_loss(part: Any) -> bool:
+    """Returns whether an entry of `extra` has a place for a number. It calls no `state_dict`, which may communicate."""
+    if not isinstance(part, torch.nn.Module):
+        return not is_scheduler_or_scaler(part)
+    has_number = any(buffer.numel() == 1 and buffer.is_floating_point() for buffer in part.buffers())
+    has_own_state = type(part).get_extra_state is not torch.nn.Module.get_extra_state
+    return has_number or has_own_state

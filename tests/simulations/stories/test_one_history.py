@@ -68,6 +68,13 @@ def test_random_faults(seed):
     play(seed, draw_faults(seed + seed_offset()))
 
 
+def test_restarted_replica_shows_its_peers_step_with_their_weights():
+    script = Script(steps=STEPS, step_seconds=1.0, nodes=2, previews_weights=True)
+    training = play(1, Plan(script, [Strike("kill rank", "begins step 3")]))
+    assert training.code == 0
+    assert training.previews >= script.nodes
+
+
 @pytest.mark.parametrize("step", [STEPS - 2, STEPS])
 def test_restarted_replicas_wait_for_the_one_that_evaluates(step):
     cluster = finishes(Strike("kill peers", "is delayed"), save_every=7, delays=(Delay(2, step, 14.0, "eval"),))

@@ -96,6 +96,9 @@ class Loop:
         contribution = Contribution(Outlook(1, 1, None), SaveProposal("", False, None), b"")
         manager.attach([self.model], loader, CPU, lambda: contribution, manager.current_step)
 
+    def begin(self):
+        """Runs between the resume and the first step."""
+
     def current_step(self):
         return self.manager.current_step()
 
@@ -172,6 +175,14 @@ class OptimizerLoop(Loop):
         this_process().checkpoints = SimpleNamespace(write=write, load=self.load)
         self._replicated = ReplicatedOptimizer(self.model, self.optimizer)
         return self._replicated.manager
+
+    def begin(self):
+        if not self.script.previews_weights:
+            return
+        self._replicated.sync.loop_total = self.script.steps
+        self._replicated.sync.complete_preview()
+        step = self.current_step()
+        self.witness.check_shown(step, self.weights())
 
     def current_step(self):
         return self._replicated.current_step()

@@ -51,7 +51,7 @@ class Plan(NamedTuple):
 
 
 def plan_of(seed):
-    """Returns the plan of a seed, which the search plays with `comparing_weights`."""
+    """Returns the plan of a seed. The search adds `comparing_weights`, and to an odd seed `previewing_weights`."""
     plan = draw(seed)
     if seed % HANG_PERIOD == 0:
         return with_hangs(seed, plan)
@@ -65,6 +65,11 @@ def plan_of(seed):
 def comparing_weights(plan):
     """Adds the fingerprints. Their messages change the course of a seed, so a story that replays one must call this."""
     return Plan(replace(plan.script, compares_weights=True), plan.strikes)
+
+
+def previewing_weights(plan):
+    """Adds the copy of the weights that `optimizer.steps` fetches. It changes the course of a seed too."""
+    return Plan(replace(plan.script, previews_weights=True), plan.strikes)
 
 
 def draw(seed):
@@ -238,6 +243,8 @@ def main():
     for seed in range(options.first, options.first + options.count):
         gc.collect()
         plan = comparing_weights(plan_of(seed))
+        if seed % 2:
+            plan = previewing_weights(plan)
         if options.story:
             print(plan, flush=True)
         try:

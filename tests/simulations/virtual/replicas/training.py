@@ -106,6 +106,7 @@ class Script:
         min_replica_size: That of a script with its own Manager, or 0 for the run's `min_replicas`.
         broken_mounts: The replicas that can write only the final model.
         compares_weights: Whether the ranks send fingerprints of their weights.
+        previews_weights: Whether a joining ReplicatedOptimizer first fetches a peer's weights, as under `steps()`.
     """
 
     replicas: int = 3
@@ -140,6 +141,7 @@ class Script:
     min_replica_size: int = 0
     broken_mounts: tuple[int, ...] = ()
     compares_weights: bool = False
+    previews_weights: bool = False
     corruptions: tuple[Corruption, ...] = ()
     delays: tuple[Delay, ...] = ()
 
@@ -203,6 +205,7 @@ class Training:
         self.commits = defaultdict(list)  # the steps on which each process has voted, by PID
         self.disk = {}
         self.shards = {}  # of the same checkpoints
+        self.previews = 0  # of a peer's weights
         self.exported = None  # the state of replica 0 after its final save
         self._folder = cluster.paths.root.parent
         self.final_path = str(self._folder / "final")
@@ -268,6 +271,7 @@ class Training:
         if last := last_save():
             loop.resume(last.path)
         pause("resumes")
+        loop.begin()
         while loop.current_step() < script.steps:
             pause(f"begins step {loop.current_step() + 1}")
             with local_saver().runner.postponing():  # titan reports a step as it heals, but has no `on_save`

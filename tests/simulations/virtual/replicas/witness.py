@@ -55,6 +55,10 @@ class Reference:
         return weights, momenta
 
 
+def _are_close(weights, expected):
+    return all(math.isclose(*pair, abs_tol=1e-9) for pair in zip(weights, expected, strict=True))
+
+
 class Witness:
     """Hears of quorums and votes from the model of torchft's server, and of everything else from the script."""
 
@@ -164,10 +168,17 @@ class Witness:
         expected, _ = self._reference.values(self.state, self._rank)
         self._compare(weights, expected)
 
+    def check_shown(self, step, weights):
+        """Takes what the script sees before its first pass: its own state, or one that a peer has committed."""
+        committed = (state for attempt in self._training.judge.attempts.values() for state in attempt.committed_at)
+        states = {state for state in (self.state, *committed) if state.step == step}
+        is_right = any(_are_close(weights, self._reference.values(state, self._rank)[0]) for state in states)
+        self.require(is_right, f"shows step {step} with the weights {weights}, which are not of {states}")
+        self._training.previews += step != self.state.step
+
     def _compare(self, weights, expected):
         expected = [weight + self.offset for weight in expected]
-        is_right = all(math.isclose(*pair, abs_tol=1e-9) for pair in zip(weights, expected, strict=True))
-        self.require(is_right, f"has the weights {weights} at {self.state}, and not {expected}")
+        self.require(_are_close(weights, expected), f"has the weights {weights} at {self.state}, and not {expected}")
 
     def has_inner_state(self, values):
         self._local_steps += 1

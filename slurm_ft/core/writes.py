@@ -18,6 +18,9 @@ from slurm_ft.core.checkpoints import HANDOVER_PREFIX, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.request_ids import OWN_PREFIX
 
+ROLLING_NAME = re.compile(r"\d|la(te)?st|^checkpoint$|^ckpt$")
+"""A later checkpoint or the final model takes the place of one with such a name."""
+
 
 @dataclass(frozen=True)
 class WriteReport:
@@ -67,9 +70,9 @@ class WriteReport:
         return self.id.startswith(HANDOVER_PREFIX)
 
     def makes_up_for(self, start: WriteReport, path: str) -> bool:
-        """Returns whether this is the end of that write, or of a complete one to its `path`."""
+        """Returns whether this is the end of that write without an error, or of a complete one to its `path`."""
         is_its_end = (self.replica, self.attempt, self.id) == (start.replica, start.attempt, start.id)
-        return is_its_end or (self.is_complete and self.path == path)
+        return (is_its_end and not self.error) or (self.is_complete and self.path == path)
 
     def closes(self, start: Event) -> bool:
         """Returns whether this report ends an open write: it is about the same write, or of a later attempt."""
@@ -139,9 +142,8 @@ class Writes:
             return replace(self, owed=owed)
         if not report.id.startswith(OWN_PREFIX) or report.is_final:
             return self
-        # A later checkpoint or the final model takes the place of one with a number.
-        unnumbered = [path for path in report.event.data.get("files", ()) if not re.search(r"\d", basename(path))]
-        return replace(self, owed={**self.owed, **dict.fromkeys(unnumbered, report)})
+        lasting = [path for path in report.event.data.get("files", ()) if not ROLLING_NAME.search(basename(path))]
+        return replace(self, owed={**self.owed, **dict.fromkeys(lasting, report)})
 
     def _repeats_complete_model(self, report: WriteReport) -> bool:
         """Returns whether the report is from a second writer of a final model that is complete."""

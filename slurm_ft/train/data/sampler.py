@@ -123,9 +123,9 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         """Returns the number of the batch with which a new iterator begins."""
         if self._target:
             return self._target
-        step = self._optimizer.current_step()
         if self._sync is None:
-            return step
+            return self._optimizer.current_step()
+        step = self._sync.current_step()  # not the optimizer's, which would count as a read by the script
         return int(self._sync.data().get(self._key, step))
 
     def _is_behind_manager(self) -> bool:

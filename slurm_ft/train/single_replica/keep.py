@@ -28,7 +28,7 @@ from slurm_ft.train.single_replica.loop_recovery import optimizer_settings
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.single_replica.opening import Given, open_training
 from slurm_ft.train.single_replica.state import parallelism
-from slurm_ft.train.state.dict_values import Values
+from slurm_ft.train.state.dict_values import Values, is_plain_dict
 from slurm_ft.train.state.rng import as_stateful
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.world import seeds
@@ -107,7 +107,7 @@ def _find_sources(
     manager: Any,
     sync: Any,
 ) -> TrainingState:
-    parts = {key: Values(part) if type(part) is dict else as_stateful(part) for key, part in extra.items()}
+    parts = {key: Values(part) if is_plain_dict(part) else as_stateful(part) for key, part in extra.items()}
     if manager is not None:
         parts["torchft"] = ManagerPart(manager)
     if sync is not None:

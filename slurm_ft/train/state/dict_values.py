@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TypeGuard
+
 from slurm_ft.train.state.shards import State
+
+
+def is_plain_dict(part: object) -> TypeGuard[State]:
+    return isinstance(part, dict) and not hasattr(part, "state_dict")
 
 
 class Values:

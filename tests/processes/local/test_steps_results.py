@@ -62,6 +62,22 @@ def test_a_schedule_by_a_counter_of_the_scripts_own_is_refused_at_the_resume(run
     assert last_save(run.paths.root) == save
 
 
+def test_a_scheduler_may_begin_its_second_cycle_at_the_resume(run):
+    code, log = run.start(command=command("--cycle=5", "--resume-at=5", "--steps=12")).ended()
+    assert code == 0 and (run.folder / "killed").exists(), log
+
+
+def test_a_single_replica_keeps_its_best_model_from_before_the_resume(run):
+    best = run.folder / "model_best.pt"
+    best.write_text("earlier")
+    code, log = run.start(command=command("--resume-at=2", "--best-at=3", "--steps=4")).ended()
+    assert code == EXIT_PERMANENT and "optimizer.extra has no best loss" in log
+    assert best.read_text() == "earlier"
+    code, log = run.start(command=command("--declares", "--best-at=3", "--steps=4")).ended()
+    assert code == 0, log
+    assert_step(final(run), 4)
+
+
 def test_a_loop_that_is_left_at_a_stop_has_not_finished(run):
     run.start(command=command("--pause=0.05"))
     run.until(Kind.PROGRESSED)

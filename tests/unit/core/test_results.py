@@ -46,7 +46,9 @@ def test_replicas_must_leave_the_loop_together(committed, fails):
         pytest.param("/out/best", (0, "/out/best"), False, id="written"),
         pytest.param("/out/best", (1, "/out/best"), False, id="written by a peer"),
         pytest.param("/out/best", (1, "/out/last"), True, id="another is written"),
+        pytest.param("/out/best", (0, "/out/best", "no space"), True, id="failed"),
         pytest.param("/out/step-9", None, False, id="numbered"),
+        pytest.param("/out/latest", None, False, id="rolling"),
     ],
 )
 def test_a_checkpoint_that_the_script_has_asked_for_must_be_written(path, end, is_missing):
@@ -57,7 +59,9 @@ def test_a_checkpoint_that_the_script_has_asked_for_must_be_written(path, end, i
     write = {"id": "own-9.1", "attempt": 1, "step": 9}
     world.take(Kind.CHECKPOINT_STARTED, 0, files=[path], **write)
     if end:
-        world.take(Kind.CHECKPOINT_ENDED, end[0], path=end[1], complete=True, **write)
+        replica, written, *errors = end
+        outcome = {"error": errors[0]} if errors else {"complete": True}
+        world.take(Kind.CHECKPOINT_ENDED, replica, path=written, **outcome, **write)
     first = Replica(0, ("a",), state=State.DONE, committed=99)
     why = results.why_missing(RunState(replicas=(first,), uses_torchft=True, writes=world.supervisor.state.writes))
     assert why == ("replica 0 did not finish writing /out/best at step 9" if is_missing else None)

@@ -25,6 +25,7 @@ from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
 from slurm_ft.train.replicas.optimizer import early_end, old_results
 from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
+from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler
 from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
 from slurm_ft.train.runtime import progress
@@ -77,12 +78,14 @@ class Loop:
         if seed is not None and rank is None:
             self._rank = _data_parallel_rank(optimizer.sync.state.model)
         self._last_save: last_save.LastSave | None = None
+        self._has_resumed = False  # and not the script itself
         self._idle_iterations = 0  # in a row, without a vote
         self._bad_batches = 0  # at the current step
         self._data_order = DataOrderCheck(optimizer.sync)
 
     def resume(self) -> None:
         """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
+        self._optimizer.sync.state.load_dicts({})
         loaded_step = self._optimizer.sync.manager.current_step()
         has_chosen = loaded_step > 0 and last_save.offered_step is not None
         found = last_save.last_save()
@@ -94,6 +97,7 @@ class Loop:
         is_loadable = "://" in last.path or lookup.is_file(Path(last.path, ".metadata"))
         if is_loadable:
             self._optimizer.load(last.path)
+            self._has_resumed = True
         elif not loaded_step:
             raise UsageError(
                 f"the training would start over: the checkpoint of step {last.step} is in the script's own format",
@@ -106,8 +110,11 @@ class Loop:
         """Yields the remaining steps, and then saves the final model."""
         self._prepare(folder)
         early_end.watch(self._optimizer.sync, save_after_early_end)
-        with best_files.watching():
-            yield from self._remaining_steps()
+        best_files.begin(self._has_resumed)
+        try:
+            yield from self._remaining_steps(best_files)
+        finally:
+            best_files.end()
         self._optimizer.save(final=True)
 
     def _prepare(self, folder: CheckpointFolder) -> None:
@@ -127,7 +134,7 @@ class Loop:
         sync.complete_preview()
         sync.state.restore_schedulers()
 
-    def _remaining_steps(self) -> Iterator[int]:
+    def _remaining_steps(self, best_files: BestFiles) -> Iterator[int]:
         sync = self._optimizer.sync
         saver = local_saver()
         while (step := sync.current_step()) < self._total:
@@ -141,6 +148,7 @@ class Loop:
                 self._data_order.on_seeded()
             votes = sync.manager.syncs
             sync.order.on_iteration()
+            best_files.on_iteration()
 
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
             with saver.runner.postponing() if saver else contextlib.nullcontext():
@@ -152,6 +160,8 @@ class Loop:
         """Has the first rates after a resume checked. A finished training may well go on with a new schedule."""
         sync = self._optimizer.sync
         if self._run is None or self._last_save is None or sync.state.ended_total is not None:
+            return
+        if any(map(is_scheduler, sync.state.parts().values())):  # it continues, even if a new cycle begins here
             return
         if not retry(read_submission, RunPaths(self._run)).force_resume:
             sync.state.rates.watch_resume(sync.manager.current_step())

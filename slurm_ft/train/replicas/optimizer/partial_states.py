@@ -53,9 +53,9 @@ class Rollback:
         self._entries: dict[str, Callable[[], State]] = {}
         for name, part in extra.items():
             state = part.state_dict()
-            if _is_scheduler(part) or _has_float_tensors(state):
+            if is_scheduler(part) or _has_float_tensors(state):
                 self._entries[name] = _copy_to_host(state)
-        scheduled = groups if any(map(_is_scheduler, extra.values())) else []
+        scheduled = groups if any(map(is_scheduler, extra.values())) else []
         options = [{key: value for key, value in group.items() if key != "params"} for group in scheduled]
         self._groups = copy.deepcopy(options)
 
@@ -78,7 +78,7 @@ def _copy_to_host(state: State) -> Callable[[], State]:
 
 
 def is_scheduler_or_scaler(part: Stateful) -> bool:
-    return _is_scheduler(part) or isinstance(part, torch.amp.GradScaler)
+    return is_scheduler(part) or isinstance(part, torch.amp.GradScaler)
 
 
 def may_be_position(part: Stateful) -> bool:
@@ -99,7 +99,7 @@ def _has_float_tensors(state: State) -> bool:
     return any(torch.is_tensor(value) and value.is_floating_point() for value in leaves(state))
 
 
-def _is_scheduler(part: Stateful) -> bool:
+def is_scheduler(part: Stateful) -> bool:
     return isinstance(part, LRScheduler) or hasattr(part, "optimizer")
 
 

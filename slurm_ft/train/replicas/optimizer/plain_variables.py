@@ -1,15 +1,15 @@
 """Ends a training whose script keeps its step or its best loss where a restart would lose it.
 
 The variables themselves are out of sight, so each rule concludes from what the script does, and from an `extra` that
-has no place for the value. The run saves before it ends. A training that an earlier release has begun is left alone.
+has no place for the value. A training that an earlier release has begun is left alone.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
-from collections.abc import Iterator
+import weakref
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,12 +21,13 @@ from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.util import lookup
 
 STEPS_TO_READ = 3
 """By so many commits, a loop that follows the committed step has asked for it."""
 OWN_STEP = "the loop counts its own steps, so a restarted replica would count from 0 again and train past the end"
 OWN_STEP_HINT = (
-    "write `for step in optimizer.steps(total)`, or read optimizer.current_step() in the loop's first step; see "
+    "write `for step in optimizer.steps(total)`, or read optimizer.current_step() in each iteration; see "
     "`slurm-ft docs replicas converting-a-ddp-loop`"
 )
 BEST_NAME = re.compile(r"(\D*[^a-z\d])?best([^a-z\d]\D*)?")
@@ -38,6 +39,7 @@ OWN_BEST_HINT = (
     'write `optimizer.extra["stats"] = stats = {"best": math.inf}` before the loop, and compare and update '
     '`stats["best"]` in all ranks; see `slurm-ft docs replicas an-evaluation-with-a-best-model`'
 )
+RESUMED_HINT = ". The file is unchanged, so begin with its loss in place of math.inf"
 
 
 class StepReads:
@@ -52,8 +54,13 @@ class StepReads:
         self._is_awaited = has_peers and not has_own_manager and env.MESH_RANK not in os.environ
         self._commits = 0
 
-    def on_read(self) -> None:
+    def on_steps(self) -> None:
         self._is_awaited = False
+
+    def on_read(self) -> None:
+        """A read before the first commit may only give the start of the script's own counter."""
+        if self._commits:
+            self._is_awaited = False
 
     def on_commit(self) -> None:
         self._commits += 1
@@ -66,37 +73,53 @@ class StepReads:
 
 
 class BestFiles:
-    """Watches the saves within a loop over `optimizer.steps` for one that is named as the best."""
+    """Watches the saves within a loop over `optimizer.steps` for one that is named as the best.
+
+    A run with several replicas is there to restart them, so it ends at its first such save. A single replica may never
+    restart, so it is refused only when a resume is about to replace a file that the script has not read.
+    """
 
     def __init__(self, state: ReplicatedState) -> None:
-        self._state = state
+        self._state = weakref.proxy(state)  # the observer must not keep a dropped model alive
+        self._has_peers = RankInfo.from_environ().replicas > 1
+        self._is_watching = False
+        self._has_read_best = False
+        self._unprotected: str | None = None  # the name that this iteration has saved
+        if not self._has_peers and progress.channel() is not None:
+            observer.before_read.subscribe(self._before_read)
+
+    def begin(self, has_resumed: bool) -> None:
+        """Begins the loop. `has_resumed` is False if the script has loaded its checkpoint, and maybe its loss."""
+        self._is_watching = progress.channel() is not None and (self._has_peers or has_resumed)
+        if self._is_watching:
+            observer.before_save.subscribe(self._before_save)
+            observer.before_write.subscribe(self._before_write)
+            observer.before_rename.subscribe(self._before_rename)
+
+    def end(self) -> None:
         self._is_watching = False
 
-    @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        if progress.channel() is None:  # without slurm-ft, nothing restarts
-            yield
-            return
-        self._is_watching = True
-        observer.before_save.subscribe(self._before_save)
-        observer.before_write.subscribe(self._before_write)
-        observer.before_rename.subscribe(self._before_rename)
-        try:
-            yield
-        finally:
-            self._is_watching = False
-            observer.before_save.unsubscribe(self._before_save)
-            observer.before_write.unsubscribe(self._before_write)
-            observer.before_rename.unsubscribe(self._before_rename)
+    def on_iteration(self) -> None:
+        """Ends the run only now, because a save that no iteration follows is an export of the final model."""
+        if self._unprotected is not None:
+            refusal.end_run(OWN_BEST.format(self._unprotected), OWN_BEST_HINT)
+            self._unprotected = None
 
     def check(self, path: str) -> None:
         """Judges a checkpoint that is about to be written to `path`."""
-        name = os.path.basename(path)
-        if not self._is_watching or not BEST_NAME.fullmatch(name.lower()):
+        if not self._is_watching or not _is_best(path):
             return
         self._is_watching = False
-        if self._state.is_checked and not any(map(_may_hold_loss, self._state.extra.values())):
-            refusal.end_run(OWN_BEST.format(name), OWN_BEST_HINT)
+        if not self._state.is_checked or any(map(_may_hold_loss, self._state.extra.values())):
+            return
+        name = os.path.basename(path)
+        if self._has_peers:
+            self._unprotected = name
+        elif lookup.exists(Path(path)) and not self._has_read_best:
+            refusal.refuse(OWN_BEST.format(name), OWN_BEST_HINT + RESUMED_HINT)
+
+    def _before_read(self, path: str, is_low_level: bool) -> None:
+        self._has_read_best |= _is_best(path) or _is_best(os.path.dirname(path))
 
     def _before_save(self, file: Any, saved: Any) -> None:
         self.check(observer.path_of(file) or "")
@@ -107,6 +130,10 @@ class BestFiles:
 
     def _before_rename(self, source: str, target: str) -> None:
         self._before_write(target, 0)
+
+
+def _is_best(path: str) -> bool:
+    return BEST_NAME.fullmatch(os.path.basename(path).lower()) is not None
 
 
 def _may_hold_loss(part: Any) -> bool:

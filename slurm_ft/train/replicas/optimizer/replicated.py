@@ -185,7 +185,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if folder is not None:
             self._folder.path = absolute(os.fspath(folder))
         self.sync.is_seeded = seed is not None
-        self._step_reads.on_read()
+        self._step_reads.on_steps()
         loop.resume()
         return loop.iterate(self._folder, self._best_files, self._save_after_early_end)
 
@@ -286,8 +286,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     # -- checkpoints
 
     def state_dict(self) -> State:
-        """Returns the wrapped optimizer's state with the step, data position, loss scale and the schedulers outside
-        `extra`, for a script's own checkpoints.
+        """Returns the wrapped optimizer's state with the step, data position, loss scale, the schedulers outside
+        `extra` and the numbers and texts of the dicts in it, for a script's own checkpoints.
 
         Raises:
             UsageError: This replica has restarted, and has its peers' step but not their optimizer state yet.
@@ -298,7 +298,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
                 f"this restarted replica does not have the state of step {preview.step} yet: write checkpoints "
                 "after optimizer.step() has returned True, or use optimizer.save()"
             )
-        loop = self.sync.state.loop_state() | {"torchft": self.manager.state_dict()}
+        state = self.sync.state
+        loop = state.loop_state() | {"torchft": self.manager.state_dict(), "dicts": state.encoded_dicts()}
         return {**self.optim.state_dict(), LOOP_KEY: json.dumps(loop)}
 
     def load_state_dict(self, state_dict: State) -> None:
@@ -313,6 +314,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             loop = json.loads(state_dict[LOOP_KEY])
             self.manager.load_state_dict(loop["torchft"])
             self.sync.state.load_loop_state(loop)
+            self.sync.state.load_dicts(loop.get("dicts", {}))
             self._after_load()
         elif not self.manager.current_step():
             message = "this state has no step, so current_step() and the data start at 0"
@@ -353,7 +355,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             folder = self._folder.claim_final(has_trained=self.manager.syncs > 0)
         else:
             folder = self._folder.path_of(self.sync.current_step())
-        self._best_files.check(folder)
+        if not final:
+            self._best_files.check(folder)
         Save(self.sync, self._checkpoints, folder, blocking, final).run()
         return folder
 

@@ -12,6 +12,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.replicas.collectives import checksum
+from slurm_ft.train.replicas.optimizer import json_values
 from slurm_ft.train.replicas.optimizer.known_loaders import KnownLoaders
 from slurm_ft.train.replicas.optimizer.moments import allocate_moments, moment_dtypes
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
@@ -22,7 +23,7 @@ from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.codec import SCALARS
-from slurm_ft.train.state.dict_values import Values
+from slurm_ft.train.state.dict_values import Values, is_plain_dict
 from slurm_ft.train.state.shards import (
     State,
     Stateful,
@@ -67,6 +68,7 @@ class ReplicatedState(TrainingState):
         self.ended_total: int | None = None
         self.was_loaded = False
         self._received: State = {}  # the `positions` of the peer that has healed this rank
+        self._waiting_dicts: State = {}  # see `load_dicts`
         self._small_entries = SmallEntries()
         self._rollback: Rollback | None = None
         self._reserved: list[dict[int, State]] = []  # see `reserve`
@@ -74,7 +76,7 @@ class ReplicatedState(TrainingState):
     @property
     def extra(self) -> dict[str, Stateful]:
         """The entries of `declared`, with `state_dict` and `load_state_dict` also for a plain dict."""
-        return {name: Values(part) if type(part) is dict else part for name, part in self.declared.items()}
+        return {name: Values(part) if is_plain_dict(part) else part for name, part in self.declared.items()}
 
     @extra.setter
     def extra(self, extra: dict[str, Any]) -> None:
@@ -173,6 +175,17 @@ class ReplicatedState(TrainingState):
             "rates": self.rates.state_dict(),
             "ended_total": self.ended_total,
         }
+
+    def encoded_dicts(self) -> State:
+        """Returns the plain dicts of `extra` as JSON values, for a checkpoint in the script's own format."""
+        return {name: json_values.encode(dict(part)) for name, part in self.declared.items() if is_plain_dict(part)}
+
+    def load_dicts(self, encoded: State) -> None:
+        """Loads the result of `encoded_dicts`. A dict that the script declares only later waits for the next call."""
+        self._waiting_dicts |= encoded
+        for name, part in self.declared.items():
+            if name in self._waiting_dicts and is_plain_dict(part):
+                part.update(json_values.decode(self._waiting_dicts.pop(name), dict(part)))
 
     @contextlib.contextmanager
     def marked_as_end(self, total: int | None) -> Iterator[None]:

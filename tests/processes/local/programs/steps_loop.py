@@ -66,6 +66,8 @@ def train(options):
     stats = {"best": math.inf}
     if options.declares:
         optimizer.extra["stats"] = stats
+    if options.cycle:
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, options.cycle)
 
     for count, step in enumerate(optimizer.steps(options.steps)):
         if options.warms_up:
@@ -88,6 +90,12 @@ def train(options):
                 Path("last-step.new").rename("last-step")
             if Path("last-step").exists() and done >= int(Path("last-step").read_text()):
                 break
+        if options.cycle:
+            scheduler.step()
+        if done == options.resume_at and not is_restart:
+            optimizer.save()
+            Path("killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
         if done == options.best_at and global_rank() == 0:
             torch.save(model.state_dict(), "model_best.pt")
         if done == options.fail_at:
@@ -105,6 +113,8 @@ def main():
     parser.add_argument("--leaver", type=int)
     parser.add_argument("--warms-up", action="store_true")
     parser.add_argument("--declares", action="store_true")
+    parser.add_argument("--cycle", type=int)
+    parser.add_argument("--resume-at", type=int)
     parser.add_argument("--best-at", type=int)
     parser.add_argument("--fail-at", type=int)
     parser.add_argument("--lr", type=float, default=0.01)

@@ -12,7 +12,7 @@ from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import SaveRequests, save_request
-from slurm_ft.core import notes, saves
+from slurm_ft.core import saves
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import Policy
@@ -76,10 +76,7 @@ class Stopper:
 
     def fail(self, mistake: str) -> None:
         """Saves, and ends the run for good, because of a mistake in its script. Many ranks may report the same."""
-        state = self.supervisor.state
-        if state.is_mesh:  # only its client ends a process mesh
-            self.supervisor.record(Kind.NOTE, **notes.rank_warning(Reason.MISTAKE, mistake))
-        elif state.stop_reason not in WRONG_TRAINING:
+        if self.supervisor.state.stop_reason not in WRONG_TRAINING:
             self.stop(mistake, EXIT_PERMANENT, Reason.MISTAKE)
 
     def stop_mesh(self, why: str, code: int) -> None:

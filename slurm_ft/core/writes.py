@@ -16,7 +16,7 @@ from os.path import basename
 
 from slurm_ft.core.checkpoints import HANDOVER_PREFIX, owner_of
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.request_ids import OWN_PREFIX
+from slurm_ft.core.request_ids import OWN_PREFIX, series_of
 
 ROLLING_NAME = re.compile(r"\d|la(te)?st|^checkpoint$|^ckpt$")
 """A later checkpoint or the final model takes the place of one with such a name."""
@@ -70,9 +70,10 @@ class WriteReport:
         return self.id.startswith(HANDOVER_PREFIX)
 
     def makes_up_for(self, start: WriteReport, path: str) -> bool:
-        """Returns whether this is the end of that write without an error, or of a complete one to its `path`."""
+        """Returns whether this is the end of that write without an error, or of a complete one that replaces it."""
         is_its_end = (self.replica, self.attempt, self.id) == (start.replica, start.attempt, start.id)
-        return (is_its_end and not self.error) or (self.is_complete and self.path == path)
+        replaces_it = self.is_complete and series_of(self.path or "") == series_of(path)
+        return replaces_it or (is_its_end and not self.error)
 
     def closes(self, start: Event) -> bool:
         """Returns whether this report ends an open write: it is about the same write, or of a later attempt."""

@@ -115,7 +115,7 @@ PATCHES = {
     ),
     "sys_exit": _python(
         target="sys.exit and Quitter.__call__, which is the built-in exit",
-        reason="Notices a failure after `optimizer.steps` has begun. Only without slurm-ft, or with `--no-hooks`.",
+        reason="Notices a failure after `optimizer.steps` has begun, without slurm-ft or with `--no-hooks`.",
         without="a script that fails in its loop would write a final model",
     ),
     "excepthook": _python(

@@ -134,6 +134,7 @@ def test_without_slurm_ft_no_model_is_lost_or_passed_off_as_new(tmp_path):
     checkpoints = tmp_path / "checkpoints"
     assert start("--leave-at=5").returncode == 0
     assert start("--fail-at=1").returncode == 1
+    assert start("--return-1-at=1").returncode == 1
     assert_step(checkpoints / "final", 5)
     assert "the earlier model is now in" in start("--steps=2").stderr
     assert_step(checkpoints / "final", 2)

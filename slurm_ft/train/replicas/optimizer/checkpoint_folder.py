@@ -33,17 +33,19 @@ class CheckpointFolder:
     def path_of(self, step: int) -> str:
         return absolute(f"{self.path}/step-{step}")
 
-    def claim_final(self, has_trained: bool) -> str:
-        """Returns the path of the final model. This is a collective.
+    @property
+    def final(self) -> str:
+        return absolute(f"{self.path}/final")
+
+    def claim_final(self, has_trained: bool) -> None:
+        """Precedes the write of the final model, in all ranks of the replica that writes it.
 
         Without a run folder, another training may have left its model there. That is moved aside.
         """
-        final = absolute(f"{self.path}/final")
-        is_same_model = self.loaded == final and not has_trained
+        is_same_model = self.loaded == self.final and not has_trained
         if self._run is None and not self._has_claimed_final and not is_same_model:
-            collectives.replica().broadcast(lambda: _set_aside(Path(final)))
+            collectives.replica().broadcast(lambda: _set_aside(Path(self.final)))
         self._has_claimed_final = True
-        return final
 
 
 def _set_aside(checkpoint: Path) -> None:

@@ -90,7 +90,8 @@ _has_failed = False
 
 def watch(sync: Step, save: Callable[[], None]) -> None:
     """Calls `save` when the program has succeeded, unless `forget` or another loop comes first."""
-    global _open
+    global _open, _has_failed
+    _has_failed = False  # the script has caught an earlier exit
     if env.MESH_RANK not in os.environ:  # a default mesh may well call the function again, to train on
         _open = _OpenLoop(sync, save)
         _watch_exit()
@@ -107,7 +108,6 @@ def _watch_exit() -> None:
         ending.succeeded.subscribe(_on_success, first=True)
         ending.training_succeeded.subscribe(_on_success)
     else:
-        exits.before_sys_exit(_on_sys_exit)
         atexit.register(_on_exit)
 
 
@@ -121,6 +121,10 @@ def _on_success() -> None:
 def _on_sys_exit(code: object) -> None:
     global _has_failed
     _has_failed = code not in (None, 0)
+
+
+# On import, because `sys.exit(main())` looks the function up before the loop begins.
+exits.before_sys_exit(_on_sys_exit)
 
 
 def _on_exit() -> None:

@@ -349,21 +349,26 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync.state.roll_back(final=False)
         if final:
             early_end.forget()
+        before_write = None
         if path is not None:
             folder = absolute(os.fspath(path))
         elif final:
-            folder = self._folder.claim_final(has_trained=self.manager.syncs > 0)
+            folder = self._folder.final
+            before_write = self._claim_final
         else:
             folder = self._folder.path_of(self.sync.current_step())
         if not final:
             self._best_files.check(folder)
-        Save(self.sync, self._checkpoints, folder, blocking, final).run()
+        Save(self.sync, self._checkpoints, folder, blocking, final).run(before_write)
         return folder
 
     def _save_after_early_end(self) -> None:
         self.sync.state.roll_back(final=False)
-        folder = self._folder.claim_final(has_trained=True)
-        Save(self.sync, self._checkpoints, folder, blocking=True, final=True, is_implied=True).run()
+        save = Save(self.sync, self._checkpoints, self._folder.final, blocking=True, final=True, is_implied=True)
+        save.run(self._claim_final)
+
+    def _claim_final(self) -> None:
+        self._folder.claim_final(has_trained=self.manager.syncs > 0)
 
     def write_own_state(self, folder: str) -> None:
         """Writes a checkpoint of this replica, whose weights differ from its peers'. It is not for scripts."""

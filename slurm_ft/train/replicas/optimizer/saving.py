@@ -9,7 +9,7 @@ controller (standby.py). checkpoints.py has the write itself.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -59,8 +59,8 @@ class Save:
         self._written = Future[bool]()  # False if this replica has left the write to another
         self._handover_id: str | None = None  # equal in all replicas
 
-    def run(self) -> None:
-        """Writes the checkpoint if it is this replica's turn."""
+    def run(self, before_write: Callable[[], None] | None = None) -> None:
+        """Calls `before_write` and writes the checkpoint, if it is this replica's turn."""
         missed_end = self._sync.missed_end
         if self._has_handover():
             self._handover_id = _next_handover_id(self._sync.current_step())
@@ -77,6 +77,8 @@ class Save:
             if self._final:
                 missed_end.load_final_model(self._folder)
             return
+        if before_write is not None:
+            before_write()
         if self._handover_id is not None:
             # The phase ends before the report, or a kill between the two would count as a torn model.
             self._written.add_done_callback(lambda _: report_phase("train"))

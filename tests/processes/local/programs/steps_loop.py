@@ -12,6 +12,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, global_rank
+
 BATCH = 4
 INPUTS = torch.randn(16 * BATCH, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 BEST_STEP = 3
@@ -48,8 +50,6 @@ def die_in_first_write(event, arguments):
 
 
 def train(options):
-    from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, global_rank
-
     model = make_model()
     if options.fsdp:
         torch.distributed.fsdp.fully_shard(model)
@@ -63,6 +63,10 @@ def train(options):
     if options.exports:
         optimizer.extra["twin"] = twin = make_model()
         sys.addaudithook(die_in_first_write)
+        # A replica that is healed in the step of a save does not stand by for it, so both must begin together.
+        Path(f"ready-{global_rank()}").touch()
+        while len(list(Path().glob("ready-*"))) < 2:
+            time.sleep(0.01)
     stats = {"best": math.inf}
     if options.declares:
         optimizer.extra["stats"] = stats
@@ -100,6 +104,8 @@ def train(options):
             torch.save(model.state_dict(), "model_best.pt")
         if done == options.fail_at:
             exit(1)
+        if done == options.return_1_at:
+            return 1
         is_leaver = options.leaver in (None, global_rank())
         if (done == options.leave_at and is_leaver) or signals:
             return
@@ -117,6 +123,7 @@ def main():
     parser.add_argument("--resume-at", type=int)
     parser.add_argument("--best-at", type=int)
     parser.add_argument("--fail-at", type=int)
+    parser.add_argument("--return-1-at", type=int)
     parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--load")
@@ -125,10 +132,11 @@ def main():
     options = parser.parse_args()
     if options.fsdp:
         dist.init_process_group("gloo")
-    train(options)
+    code = train(options)
     if options.fsdp:
         dist.destroy_process_group()
+    return code
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -20,9 +20,9 @@ from slurm_ft.train.state.shards import State
 CAUSE = "the loop has no data position{}, so a restart would train the same batches again"
 NOT_DRAWN = " and does not draw each batch from the generators that `seed` sets"
 HINT = (
-    "load the data with GlobalBatchLoader or StreamLoader, or draw each batch from the global generator of torch, "
-    "numpy or Python within optimizer.steps(total, seed=...). If the batches follow from the step, or the script "
-    "restores their position itself, pass restores_data=True to ReplicatedOptimizer"
+    "load the data with GlobalBatchLoader or StreamLoader, or, without a DataLoader, draw each batch from the global "
+    "generator of torch, numpy or Python within optimizer.steps(total, seed=...). If the batches follow from the step, "
+    "or the script restores their position itself, pass restores_data=True to ReplicatedOptimizer"
 )
 
 

@@ -143,7 +143,8 @@ class GradientOrder:
         if step.state.buffers is not None:
             self._refuse(
                 "the gradients were clipped inside the loop over the GlobalBatchLoader, before they are averaged",
-                f"move the clipping between that loop and optimizer.step(). {OWN_CLIPPING}",
+                "write `for batch in loader` in each step, not `next()`, and clip between that loop and "
+                f"optimizer.step(). {OWN_CLIPPING}",
             )
         elif self._is_between_steps():
             self._has_probed |= self._has_backward

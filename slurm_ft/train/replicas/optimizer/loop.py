@@ -28,6 +28,7 @@ from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
 from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler
 from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
+from slurm_ft.train.replicas.optimizer.stray_weights import StrayWeights
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -82,6 +83,7 @@ class Loop:
         self._idle_iterations = 0  # in a row, without a vote
         self._bad_batches = 0  # at the current step
         self._data_order = DataOrderCheck(optimizer.sync)
+        self._stray_weights: StrayWeights | None = None
 
     def resume(self) -> None:
         """Loads the run's newest checkpoint, unless the script has done that, or its state is as new."""
@@ -122,7 +124,10 @@ class Loop:
         sync = self._optimizer.sync
         saver = local_saver()
         saves_here = saver is not None and saver.used_by_script
-        if not collectives.replica().any(saves_here):  # the script may save in rank 0 alone
+        has_own_saves = collectives.replica().any(saves_here)  # the script may save in rank 0 alone
+        if self._run is not None and (not has_own_saves or RankInfo.from_environ().replicas > 1):
+            self._stray_weights = StrayWeights(sync.state)
+        if not has_own_saves:
             optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
         self._refuse_old_result(folder)
@@ -201,6 +206,8 @@ class Loop:
         next_step = sync.current_step()
         if next_step != step:
             self._bad_batches = 0
+            if self._stray_weights is not None:
+                self._stray_weights.after_step()
         elif sync.nonfinite >= NonFiniteSource.IN_REPLICA:
             self._bad_batches += 1
         if self._run is not None:

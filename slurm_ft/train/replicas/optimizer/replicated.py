@@ -178,7 +178,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if self.sync.loop_total is not None:
             raise UsageError(
                 "optimizer.steps() was called twice, but it covers the whole training",
-                "use one loop over all steps; see `slurm-ft docs replicas epochs-with-a-scheduler`",
+                "use one loop over all steps, and a new --run-dir if the first loop has written a final model; see "
+                "`slurm-ft docs replicas epochs-with-a-scheduler`",
             )
         loop = Loop(self, total, seed, rank)
         self.sync.loop_total = int(total)

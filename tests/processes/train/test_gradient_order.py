@@ -304,3 +304,30 @@ def test_reading_ahead_of_the_loader_is_refused(start_run, kind, has_lighthouse)
     run = start_run(1)
     assert run.join(run.start(reads_ahead, kind, has_lighthouse, replica=0, ranks=2)) == [0, 0], run.log(0)
     assert "warning: a backward pass" in run.log(0)
+
+
+def steps_only_if(is_due):
+    start(has_lighthouse=False)
+    model = network()
+    optimizer = replicated(model)
+    loader = GlobalBatchLoader(INPUTS, 2, optimizer, 4)
+    for count in range(30):
+        for x in loader:
+            backward(model, x)
+        if is_due(count):
+            optimizer.step()
+
+
+def accumulates_over_loops():
+    with pytest.raises(UsageError, match="only one in 3 loops"):
+        steps_only_if(lambda count: (count + 1) % 3 == 0)
+
+
+def skips_some_steps():
+    steps_only_if(lambda count: count not in (0, 2, 4, 5, 9))
+
+
+@pytest.mark.parametrize("program", [accumulates_over_loops, skips_some_steps])
+def test_only_a_regular_skip_counts_as_accumulation_over_loops(start_run, program):
+    run = start_run(1)
+    assert run.join(run.start(program, replica=0)) == [0], run.log(0)

@@ -14,7 +14,8 @@ OPENING_STEPS = 3
 CAUSE = "the learning rate schedule has started over after the resume at step {}"
 HINT = (
     "compute it from the step that optimizer.steps() yields, and not from a counter of your own, or put the scheduler "
-    "into optimizer.extra. The checkpoint is unchanged; to continue regardless, add --force-resume"
+    "into optimizer.extra. The checkpoint is unchanged. If a new cycle of the schedule begins there, add "
+    "--force-resume"
 )
 
 

@@ -35,7 +35,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer import early_end, rate_history
+from slurm_ft.train.replicas.optimizer import accumulation, early_end, rate_history
 from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
@@ -114,6 +114,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self._graph_guard = GraphGuard()
         self._folder = CheckpointFolder()
         self._step_reads = StepReads(state, has_own_manager=manager is not None)
+        self._update_distances = accumulation.UpdateDistances()
         self._best_files = BestFiles(state)
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
@@ -219,7 +220,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             Whether the step committed. After False, as when a replica was lost, continue with the next batch.
 
         Raises:
-            UsageError: A closure was passed, the backward pass came too late, or the replicas' learning rates differ.
+            UsageError: A closure was passed, the backward pass came too late, the replicas' learning rates differ, or
+                the script accumulates gradients over several loops of a GlobalBatchLoader.
             FloatingPointError: This replica's gradient was not finite 20 times in a row.
         """
         if closure is not None:
@@ -232,6 +234,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if committed:
             self._step_reads.on_commit()
             self._check_schedule()
+            self._check_accumulation()
         if self.sync.applies:
             self.sync.check_averaged()
             may_discard_gradients = isinstance(self.sync, SyncStep) or self.sync.global_batch
@@ -246,6 +249,14 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         resumed_at = state.rates.add(self.sync.current_step(), state.learning_rate())
         if resumed_at is not None:
             refusal.refuse(rate_history.CAUSE.format(resumed_at), rate_history.HINT)
+
+    def _check_accumulation(self) -> None:
+        if not self.sync.global_batch or not self.sync.state.is_checked:
+            return
+        if distance := self._update_distances.add(self.sync.current_step()):
+            cause = accumulation.CAUSE.format(distance)
+            refusal.end_run(cause, accumulation.HINT)
+            raise UsageError(cause, accumulation.HINT)
 
     def average_gradients(self) -> None:
         """Averages the gradients across replicas ahead of `step`, for code of your own that reads or changes them.

@@ -93,6 +93,7 @@ def test_frozen_and_unreadable_modules_pass(mistakes, script):
     freed.weight.untyped_storage().resize_(0)
     torch.nn.init.constant_(script.twin[0].weight, torch.nan)
     script.others = [freed, torch.nn.Linear(3, 3, device="meta"), torch.nn.LazyLinear(3)]
+    script.twin.children = []
     script.others.append(object.__new__(torch.nn.Linear))
     script.train()
     assert not mistakes

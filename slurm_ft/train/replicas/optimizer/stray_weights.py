@@ -43,7 +43,7 @@ class StrayWeights:
     def __init__(self, state: ReplicatedState) -> None:
         self._state = state
         self._steps = 0
-        self._owners: dict[torch.Tensor, str] = {}  # the class that has each parameter which has changed so far
+        self._owners: dict[torch.Tensor, str] = {}  # the parameters that keep changing, with their module's class
         self._samples: Samples = {}
         self._model_samples: list[torch.Tensor] = []
 
@@ -86,9 +86,11 @@ def _stray_parameters(state: ReplicatedState) -> dict[torch.Tensor, str]:
     for optimizer in _instances(torch.optim.Optimizer):
         known.update(parameters_of(optimizer) if "param_groups" in vars(optimizer) else ())
     modules = [module for module in _instances(torch.nn.Module) if "_modules" in vars(module)]  # initialized
-    inner = {id(child) for module in modules for child in module.children()}
+    # torch's own methods, because these modules may be of any library that uses the names otherwise.
+    inner = {id(child) for module in modules for child in torch.nn.Module.children(module)}
     roots = [module for module in modules if id(module) not in inner]
-    return {each: type(root).__name__ for root in roots for each in root.parameters() if each not in known}
+    owners = {each: type(root).__name__ for root in roots for each in torch.nn.Module.parameters(root)}
+    return {parameter: owner for parameter, owner in owners.items() if parameter not in known}
 
 
 def _instances(kind: type[_Kind]) -> Iterator[_Kind]:

@@ -8,8 +8,6 @@ to another training. A training that an earlier release has begun is left alone.
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
-from typing import TypeVar
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -32,7 +30,6 @@ HINT = (
     "again in a new --run-dir"
 )
 
-_Kind = TypeVar("_Kind")
 Samples = dict[torch.Tensor, torch.Tensor]
 """The first values of each parameter, in host memory."""
 
@@ -83,19 +80,18 @@ def _stray_parameters(state: ReplicatedState) -> dict[torch.Tensor, str]:
         elif not is_scheduler_or_scaler(part) and not isinstance(part, torch.utils.data.DataLoader | Values):
             return {}
     known = {parameter for module in declared for parameter in module.parameters()}
-    for optimizer in _instances(torch.optim.Optimizer):
-        known.update(parameters_of(optimizer) if "param_groups" in vars(optimizer) else ())
-    modules = [module for module in _instances(torch.nn.Module) if "_modules" in vars(module)]  # initialized
+    # `isinstance` would ask each object for its `__class__`, which makes lazy proxies warn or load.
+    kinds = torch.nn.Module, torch.optim.Optimizer
+    objects = [value for value in gc.get_objects() if issubclass(type(value), kinds)]
+    # By their attributes, because an object may be a mere wrapper, or not initialized.
+    optimizers = [each for each in objects if isinstance(each, torch.optim.Optimizer) and "param_groups" in vars(each)]
+    modules = [each for each in objects if isinstance(each, torch.nn.Module) and "_modules" in vars(each)]
+    known.update(parameter for optimizer in optimizers for parameter in parameters_of(optimizer))
     # torch's own methods, because these modules may be of any library that uses the names otherwise.
     inner = {id(child) for module in modules for child in torch.nn.Module.children(module)}
     roots = [module for module in modules if id(module) not in inner]
     owners = {each: type(root).__name__ for root in roots for each in torch.nn.Module.parameters(root)}
     return {parameter: owner for parameter, owner in owners.items() if parameter not in known}
-
-
-def _instances(kind: type[_Kind]) -> Iterator[_Kind]:
-    """`isinstance` would ask each object for its `__class__`, which makes lazy proxies warn or load."""
-    return (value for value in gc.get_objects() if issubclass(type(value), kind))
 
 
 def _sample(parameters: list[torch.Tensor]) -> Samples:

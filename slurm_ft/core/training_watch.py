@@ -25,7 +25,8 @@ class TrainingWatch:
         self._min_replicas = min_replicas
         self._outage_timeout = outage_timeout
         # As of the last update:
-        self._evaluating: set[int] = set()
+        self._in_phase: set[int] = set()  # one without steps
+        self._phase_ended_at: dict[int, float] = {}
         self._waiting: frozenset[int] = frozenset()  # for a quorum, with all their ranks
         self._has_enough_replicas = True  # running or starting, for a quorum
 
@@ -35,12 +36,13 @@ class TrainingWatch:
         Those in `exempt` are in a phase that may take any time.
         """
         timers = self._timers
+        self._update_phases(state, now)
         if all(now - times.moved_at <= timers.hang_after for times in timers.step_times.values()):
             self._update_replica_count(state, now)
             self._waiting = frozenset()
             return {}  # fast path
 
-        self._update_evaluations(state, now)
+        self._excuse_phases()
         self._update_waits(state, now)
 
         stalls = self._collect_stalls(state, progress, exempt, now)
@@ -77,12 +79,19 @@ class TrainingWatch:
             self._timers.reset(now)
         self._has_enough_replicas = has_enough
 
-    def _update_evaluations(self, state: RunState, now: float) -> None:
-        """Restarts the timers of replicas whose evaluation has ended. It must not count against the shorter timeout."""
-        evaluating = {r.id for r in state.replicas if r.is_evaluating}
-        for number in self._evaluating - evaluating:
-            self._timers.excuse(number, now)
-        self._evaluating = evaluating
+    def _update_phases(self, state: RunState, now: float) -> None:
+        """Notes the ends of phases at every check, because a stall may become too long only in the step after one."""
+        in_phase = {r.id for r in state.replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values())}
+        self._phase_ended_at |= dict.fromkeys(self._in_phase - in_phase, now)
+        self._in_phase = in_phase
+
+    def _excuse_phases(self) -> None:
+        """Restarts timers at the end of an evaluation or a save, which must not count against the shorter timeout."""
+        for number, ended_at in self._phase_ended_at.items():
+            times = self._timers.step_times.get(number)
+            if times is not None and times.moved_at < ended_at:
+                self._timers.excuse(number, ended_at)
+        self._phase_ended_at = {}
 
     def _update_waits(self, state: RunState, now: float) -> None:
         """Notes which replicas wait for a quorum. A wait that has ended was no fault of the replica's own."""

@@ -120,6 +120,12 @@ def test_replica_that_dies_in_its_evaluation_is_left_at_once(kind, monkeypatch):
     assert STRIKE_AFTER < longest_stall(training) < STRIKE_AFTER + limit
 
 
+@pytest.mark.parametrize(("phase", "seconds"), [("eval", 298.0), ("checkpoint", 400.0)])
+def test_a_phase_does_not_count_against_the_next_step(phase, seconds):
+    training = run(Delay(0, 6, seconds, phase), steps=8, step_seconds=8.0, min_replicas=3)
+    assert training.code == 0 and not training.cluster.events(Kind.RANK_FAILED)
+
+
 def test_hang_after_an_evaluation_is_not_awaited_for_as_long():
     training = run(EVALUATION, Delay(0, STEP, FOR_GOOD), is_healthy=False)
     assert 100 < longest_stall(training) < 130

@@ -119,6 +119,11 @@ def silent_holder(judge, holder, lost_steps):
     return _has_failed_by_fault(judge, holder)
 
 
+def hung_at_stop(judge, holder, lost_steps):
+    """The holder hangs for good, so it cannot write the checkpoint of a stop."""
+    return has_hung(judge, holder) and 0 < _stopped_at(judge) <= holder.ended_at
+
+
 def own_repeat_stopped(judge, holder, lost_steps):
     """A replica that has only repeated steps under `own_writer_repeats` is stopped without a checkpoint, because a
     peer has finished the training."""
@@ -139,6 +144,7 @@ def committed_as_link_failed(judge, holder, lost_steps):
 
 DROPPED_STATE = (
     silent_holder,
+    hung_at_stop,
     no_writer_left,
     trained_after_stop,
     own_result,

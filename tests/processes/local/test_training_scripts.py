@@ -74,7 +74,7 @@ def test_the_program_before_the_conversion_learns_under_torchrun(tmp_path: Path)
 
 def digest_of_rank_0(path, sharded):
     """Loads the model with the snippet of the docs, in a process that cannot import slurm-ft."""
-    snippet = textwrap.dedent(PAGE.partition("With `path` as printed:")[2].partition("\nIf ")[0])
+    snippet = textwrap.dedent(PAGE.partition("With `path` as printed:")[2].partition("\nAfter ")[0])
     code = f"""
 import hashlib, sys
 sys.modules.update(slurm_ft=None, torchft=None)

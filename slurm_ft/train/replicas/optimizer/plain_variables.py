@@ -54,7 +54,7 @@ class StepReads:
         self._is_awaited = has_peers and not has_own_manager and env.MESH_RANK not in os.environ
         self._commits = 0
 
-    def on_steps(self) -> None:
+    def stop(self) -> None:
         self._is_awaited = False
 
     def on_read(self) -> None:

@@ -126,6 +126,16 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         return getattr(self.optim, name)
 
     @property
+    def manager(self) -> Any:
+        """The torchft Manager."""
+        self._step_reads.stop()  # the script may ask it for the step
+        return self._manager
+
+    @manager.setter
+    def manager(self, manager: Any) -> None:
+        self._manager = manager
+
+    @property
     def extra(self) -> dict[str, Any]:
         """Other training state by name, which is sent to restarted replicas and written to checkpoints."""
         return self.sync.state.declared
@@ -187,7 +197,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if folder is not None:
             self._folder.path = absolute(os.fspath(folder))
         self.sync.is_seeded = seed is not None
-        self._step_reads.on_steps()
+        self._step_reads.stop()
         loop.resume()
         return loop.iterate(self._folder, self._best_files, self._save_after_early_end)
 
@@ -311,7 +321,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
                 "after optimizer.step() has returned True, or use optimizer.save()"
             )
         state = self.sync.state
-        loop = state.loop_state() | {"torchft": self.manager.state_dict(), "dicts": state.encoded_dicts()}
+        loop = state.loop_state() | {"torchft": self.sync.manager.state_dict(), "dicts": state.encoded_dicts()}
         return {**self.optim.state_dict(), LOOP_KEY: json.dumps(loop)}
 
     def load_state_dict(self, state_dict: State) -> None:
@@ -324,11 +334,11 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.optim.load_state_dict({key: value for key, value in state_dict.items() if key != LOOP_KEY})
         if LOOP_KEY in state_dict:
             loop = json.loads(state_dict[LOOP_KEY])
-            self.manager.load_state_dict(loop["torchft"])
+            self.sync.manager.load_state_dict(loop["torchft"])
             self.sync.state.load_loop_state(loop)
             self.sync.state.load_dicts(loop.get("dicts", {}))
             self._after_load()
-        elif not self.manager.current_step():
+        elif not self.sync.manager.current_step():
             message = "this state has no step, so current_step() and the data start at 0"
             warnings.warn(f"{message}: save the ReplicatedOptimizer's state_dict(), or use its save()", stacklevel=2)
 
@@ -380,7 +390,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         save.run(self._claim_final)
 
     def _claim_final(self) -> None:
-        self._folder.claim_final(has_trained=self.manager.syncs > 0)
+        self._folder.claim_final(has_trained=self.sync.manager.syncs > 0)
 
     def write_own_state(self, folder: str) -> None:
         """Writes a checkpoint of this replica, whose weights differ from its peers'. It is not for scripts."""

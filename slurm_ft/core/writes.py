@@ -12,14 +12,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from os.path import basename
 
 from slurm_ft.core.checkpoints import HANDOVER_PREFIX, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.request_ids import OWN_PREFIX, series_of
 
-ROLLING_NAME = re.compile(r"\d|la(te)?st|^checkpoint$|^ckpt$")
-"""A later checkpoint or the final model takes the place of one with such a name."""
+ROLLING_PATH = re.compile(r"(\d|la(te)?st)[^/]*$|/(checkpoint|ckpt)$")
+"""A later checkpoint or the final model takes the place of one whose path ends in such a name."""
 
 
 @dataclass(frozen=True)
@@ -143,7 +142,7 @@ class Writes:
             return replace(self, owed=owed)
         if not report.id.startswith(OWN_PREFIX) or report.is_final:
             return self
-        lasting = [path for path in report.event.data.get("files", ()) if not ROLLING_NAME.search(basename(path))]
+        lasting = [path for path in report.event.data.get("files", ()) if not ROLLING_PATH.search(path)]
         return replace(self, owed={**self.owed, **dict.fromkeys(lasting, report)})
 
     def _repeats_complete_model(self, report: WriteReport) -> bool:

@@ -274,6 +274,7 @@ def test_a_replica_that_was_left_behind_does_not_overwrite_a_later_checkpoint(tm
         missed_end=MissedEnd(None, nothing),
     )
     optimizer._checkpoints = SimpleNamespace(write=lambda folder, *_: written.append(Path(folder).name))
+    optimizer._best_files = SimpleNamespace(check=nothing)
     monkeypatch.setattr(managers, "is_left_behind", lambda: True)
     optimizer.save(tmp_path / "out")
     optimizer.save(tmp_path / "best")

@@ -49,6 +49,7 @@ def test_replicas_must_leave_the_loop_together(committed, fails):
         pytest.param("/out/best", (0, "/out/best", "no space"), True, id="failed"),
         pytest.param("/out/step-9", None, False, id="numbered"),
         pytest.param("/out/step-9/state", (1, "/out/step-20/state"), False, id="in a numbered folder"),
+        pytest.param("/out/ckpt", None, False, id="generic"),
         pytest.param("/out/latest", None, False, id="rolling"),
     ],
 )

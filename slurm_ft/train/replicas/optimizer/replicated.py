@@ -129,11 +129,11 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def manager(self) -> Any:
         """The torchft Manager."""
         self._step_reads.stop()  # the script may ask it for the step
-        return self._manager
+        return self._shown_manager
 
     @manager.setter
     def manager(self, manager: Any) -> None:
-        self._manager = manager
+        self._shown_manager = manager
 
     @property
     def extra(self) -> dict[str, Any]:

@@ -17,8 +17,15 @@ from slurm_ft.core.checkpoints import HANDOVER_PREFIX, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.request_ids import OWN_PREFIX, series_of
 
-ROLLING_PATH = re.compile(r"(\d|la(te)?st)[^/]*$|/(checkpoint|ckpt)$")
-"""A later checkpoint or the final model takes the place of one whose path ends in such a name."""
+
+def _is_rolling(path: str) -> bool:
+    """Returns whether the final model takes the place of this checkpoint, as of `step-20` or `last`."""
+    name = path.rpartition("/")[2].lower()
+    words = set(re.findall(r"[a-z]+", name))
+    if "best" in words:  # the number in `best_top1` is no step
+        return False
+    is_numbered = any(map(str.isdigit, name))
+    return is_numbered or name in ("checkpoint", "ckpt") or not words.isdisjoint({"last", "latest"})
 
 
 @dataclass(frozen=True)
@@ -142,7 +149,7 @@ class Writes:
             return replace(self, owed=owed)
         if not report.id.startswith(OWN_PREFIX) or report.is_final:
             return self
-        lasting = [path for path in report.event.data.get("files", ()) if not ROLLING_PATH.search(path)]
+        lasting = [path for path in report.event.data.get("files", ()) if not _is_rolling(path)]
         return replace(self, owed={**self.owed, **dict.fromkeys(lasting, report)})
 
     def _repeats_complete_model(self, report: WriteReport) -> bool:

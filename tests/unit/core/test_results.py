@@ -49,6 +49,9 @@ def test_replicas_must_leave_the_loop_together(committed, fails):
         pytest.param("/out/best", (0, "/out/best", "no space"), True, id="failed"),
         pytest.param("/out/step-9", None, False, id="numbered"),
         pytest.param("/out/step-9/state", (1, "/out/step-20/state"), False, id="in a numbered folder"),
+        pytest.param("/out/best_top1", None, True, id="best with a number"),
+        pytest.param("/out/elastic", None, True, id="last within a word"),
+        pytest.param("/out/model_last.pt", None, False, id="last as a word"),
         pytest.param("/out/ckpt", None, False, id="generic"),
         pytest.param("/out/latest", None, False, id="rolling"),
     ],
@@ -66,4 +69,4 @@ def test_a_checkpoint_that_the_script_has_asked_for_must_be_written(path, end, i
         world.take(Kind.CHECKPOINT_ENDED, replica, path=written, **outcome, **write)
     first = Replica(0, ("a",), state=State.DONE, committed=99)
     why = results.why_missing(RunState(replicas=(first,), uses_torchft=True, writes=world.supervisor.state.writes))
-    assert why == ("replica 0 did not finish writing /out/best at step 9" if is_missing else None)
+    assert why == (f"replica 0 did not finish writing {path} at step 9" if is_missing else None)

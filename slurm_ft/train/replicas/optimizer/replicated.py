@@ -437,9 +437,9 @@ def _after_scaler_step(optimizer: Any) -> None:
 
 def _check_only_instance(manager: Manager | None) -> None:
     """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
-    shares_manager = any(other.manager is manager for other in managers.replicated_optimizers)
+    shares_manager = any(other.sync.manager is manager for other in managers.replicated_optimizers)
     # One that has voted may belong to an earlier training of this script.
-    has_unused = any(not other.manager.syncs for other in managers.replicated_optimizers)
+    has_unused = any(not other.sync.manager.syncs for other in managers.replicated_optimizers)
     adds_second_manager = manager is None and has_unused and RankInfo.from_environ().replicas > 1
     if shares_manager or adds_second_manager:
         raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")

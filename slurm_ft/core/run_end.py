@@ -55,15 +55,28 @@ def _describe_unreachable_minimum(state: RunState) -> str:
 
 
 def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: str) -> str | None:
-    """Returns how to get back a replica that is out for the rest of the job, or None if the run ends anyway."""
+    """Returns how to get back a replica that is out for the rest of the job, or None if no way is known.
+
+    No restart cures a refusal. Peers run the same program, so they are likely to refuse too, which ends the run.
+    """
     is_up_to_program = bool(state.roles)
-    if is_up_to_program or not _continues_without(leaving, state, policy):
+    has_refusal = any(replica.refusal for replica in state.replicas)
+    if is_up_to_program or has_refusal or _may_be_crash_loop(leaving, state):
+        return None
+    if not _continues_without(leaving, state, policy):
         return None
     folder = shlex.quote(run_dir)
     return (
         f"to continue at full size, save and end the run with `slurm-ft stop {folder}`, "
         f"then submit it again with `--run-dir {folder}`"
     )
+
+
+def _may_be_crash_loop(leaving: Replica, state: RunState) -> bool:
+    """Returns whether the program has failed, and no replica of this job has shown that it can train."""
+    if missing_nodes.lacking(leaving, state) or leaving.state is State.PARKED:
+        return False
+    return not any(replica.ever_joined for replica in state.replicas)
 
 
 def _continues_without(leaving: Replica, state: RunState, policy: Policy) -> bool:

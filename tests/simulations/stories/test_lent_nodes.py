@@ -229,6 +229,22 @@ def test_removed_node_is_not_promised():
     assert "next job" in what_next and "cannot return" in node
 
 
+def test_refusal_gets_no_advice_to_regrow():
+    world = Nodes(2)
+    for number in range(2):
+        world.blame(number, world.replica(number).hosts[0], what="refuses to continue: wrong data", refused=True)
+    assert ending(world)[0] == 93
+    assert ADVICE not in world.job_log() + "".join(world.given_up())
+
+
+def test_replica_that_fails_before_any_has_trained_gets_no_advice_to_regrow():
+    world = World(2, policy=Policy(backoff=0.0))
+    world.join(0)
+    fail_until_given_up(world, 1, "ImportError")
+    assert world.replica(1).is_given_up
+    assert not any("advice" in event.data for event in world.recorded)
+
+
 def test_failed_replica_gets_advice_unless_the_run_ends():
     world = Nodes(2)
     fail_until_given_up(world, 1, "ValueError: " + "x" * 2000)

@@ -111,7 +111,7 @@ RUNS = Page(
             received(
                 "observe.status.RunStatus",
                 "state age elapsed",
-                without="note queued queue_error never_ran is_mesh",
+                without="note queued queue_error never_ran is_mesh missed",
             ),
             received("observe.status.ReplicaRow"),
             received("observe.status.JobRow"),

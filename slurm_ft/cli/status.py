@@ -89,7 +89,7 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
     lines = [
         *training.lines(summary),
         *story.outcome_lines(whole, ledger.end_reason),
-        *story.last_failure_lines(ledger),
+        *story.last_failure_lines(ledger, whole.state(alive) == "DEAD"),
     ]
     protection = training.protection_lines(summary) if whole.ended != EXIT_DONE else []  # nothing is left to lose
     lines += status.note_lines(whole)
@@ -144,8 +144,8 @@ def _follow(paths: RunPaths, verbose: bool) -> int:
         verbose=verbose,
     )
     whole = whole_run(paths, runs.read(paths, time.time()).status, ledger_of(paths))
-    if whole.queued:
-        common.print_message(status.describe_queue(whole))
+    if whole.queued or whole.missed:
+        common.print_message("; ".join(status.describe_next_jobs(whole)))
     if code is None:
         common.print_message(f"the run in `{paths.root}` has no live controller and did not end cleanly")
         return 1

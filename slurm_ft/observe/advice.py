@@ -14,7 +14,7 @@ from slurm_ft.observe import story
 from slurm_ft.observe.goodput import Goodput
 from slurm_ft.observe.incidents import ACTOR_FAILURE, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import RunStatus
+from slurm_ft.observe.status import MissedJob, RunStatus
 from slurm_ft.run_folder.preserved import STARTED_OVER
 
 TARGET_GOODPUT = 95.0
@@ -87,9 +87,23 @@ def same_run_dir(ledger: Ledger) -> str:
     return "" if ledger.run_info.get("submitit") else " with the same --run-dir"
 
 
+def after_missed_job(job: MissedJob, ledger: Ledger) -> str:
+    """Returns what to do about a job that has ended without starting the run."""
+    resume = f"to resume the run, submit it again{same_run_dir(ledger)}"
+    if job.state is None:
+        return f"see `sacct --duplicates -j {job.job_id}` and the log of that job; {resume}"
+    has_script_exited = job.state.name in ("FAILED", "COMPLETED")
+    if not has_script_exited:
+        return resume
+    when = " after a requeue" if job.was_requeued else ""
+    return f"see the log of job {job.job_id}, and check how its script gets to `slurm-ft run`{when}; {resume}"
+
+
 def _how_to_resume(ledger: Ledger, status: RunStatus) -> str | None:
     if status.queued:
         return None
+    if status.missed:
+        return after_missed_job(status.missed, ledger)
     if ledger.run_info.get("submitit"):
         return SUBMITIT_REQUEUE if status.ended == EXIT_TRY_AGAIN else None
     limit = ledger.run_info.get("max_requeues", -1)

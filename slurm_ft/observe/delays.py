@@ -48,7 +48,7 @@ def measure_delays(segments: Mapping[Segment, int], incidents: Iterable[Incident
         count = segments[segment]
         stall = min(exposed, max(0.0, segment.seconds - usual * segment.units))
         if segment.weight or segment.fresh:  # otherwise it is the replica's own hang
-            delays.stalled += count * stall
+            delays.stalled += count * (1 - segment.planned) * stall
         delays.stalled_in_kept += count * segment.fresh * stall
         if segment.weight:
             excess = max(segment.waited, segment.seconds - WAIT_FACTOR * median * segment.units)

@@ -17,7 +17,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import jit, story, text
-from slurm_ft.observe.advice import advise, same_run_dir
+from slurm_ft.observe.advice import advise, after_missed_job, same_run_dir
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
@@ -130,7 +130,8 @@ def lines(
     failures = _failures_to_show(explained, ledger)
     output = _what_happened(status, ledger, alive, queue)
     for title, incident in failures:
-        output += [*story.failure_lines(title, incident), f"  {_recovery(incident)}"]
+        recovery = _recovery(story.as_shown(incident, status.state(alive) == "DEAD"))
+        output += [*story.failure_lines(title, incident), f"  {recovery}"]
     output += [f"advice: {text.clean(line)}" for line in _what_to_do(status, ledger, alive)]
 
     details = _replica_details(explained, status, ledger)
@@ -198,6 +199,8 @@ def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[s
     if is_dead and not ledger.state.is_mesh:
         if status.roles:
             return []
+        if status.missed:
+            return [after_missed_job(status.missed, ledger)]
         return [f"its last known state follows; to resume, submit it again{same_run_dir(ledger)}"]
     advice = advise(ledger, measure(ledger), status)
     if advice:

@@ -4,12 +4,15 @@
 
 `possible` is replicas x window, summed over the run's jobs. The first window opens at the run's first progress; the
 time before that is reported separately as startup. Later windows open when their job starts, because resuming is part
-of the cost of a failure. Windows close at the last progress if the job succeeded or is still running, and otherwise at
+of a restart's cost. Windows close at the last progress if the job succeeded or is still running, and otherwise at
 the job's last event.
 
 `useful` sums, over all replicas, the time that led up to commits whose work is in the model (work.py).
 `Goodput` describes the other categories. The segments of one replica (segments.py) never overlap and lie within a
 window, so the categories add up to `possible`. Goodput does not measure speed: if every step is slow, so is the median.
+
+`lost` and `away` are the cost of failures. What a stop, a time limit or a move has cost is `planned` instead
+(planned.py).
 
 A step that is under way at a failure, a retry or a rejoin has stalled for as long as it exceeds the median, and that
 time is lost (delays.py). A slow step at any other time is not a cost of failures.
@@ -25,13 +28,14 @@ constant global batch, the survivors do more work in each step, so a stall begin
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple
 
 from slurm_ft.observe.delays import measure_delays
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.segments import Basis, SegmentCounter, Window, first_activity
+from slurm_ft.observe.planned import PlannedRestarts, Window
+from slurm_ft.observe.segments import Basis, SegmentCounter, first_activity
 from slurm_ft.observe.sessions import SessionLedger
 
 
@@ -45,11 +49,13 @@ class Goodput:
         useful: Time spent on steps that were committed and not repeated.
         waiting: Time that committed steps took beyond twice the median, for a checkpoint or another cause that is no
             failure.
-        lost: Time spent on steps that did not reach the model or were rolled back, and `stalled`.
+        lost: Time spent on steps that did not reach the model or were rolled back because of a failure, and `stalled`.
         finished: Time that finished replicas waited for the others.
         startup: Seconds from the start of the run to its first progress, or None if unknown.
         shutdown: Seconds from the last progress to the end of a successful run, otherwise None.
         stalled: The part of `lost` in which healthy replicas waited because of a failure or a heal.
+        planned: Time that stops, time limits, preemptions and moves took: the last checkpoint, the next start, and the
+            steps that were repeated.
     """
 
     basis: str
@@ -61,11 +67,12 @@ class Goodput:
     startup: float | None
     shutdown: float | None
     stalled: float = 0.0
+    planned: float = 0.0
 
     @property
     def away(self) -> float:
-        """Downtime: replica-seconds in which ranks were not running or had not rejoined the training yet."""
-        return max(0.0, self.possible - self.useful - self.waiting - self.lost - self.finished)
+        """Downtime after failures: replica-seconds in which ranks were not running or had not rejoined yet."""
+        return max(0.0, self.possible - self.useful - self.waiting - self.lost - self.finished - self.planned)
 
     @property
     def percent(self) -> float | None:
@@ -92,10 +99,12 @@ def measure(ledger: Ledger) -> Goodput:
     counter = SegmentCounter(basis, ledger.counter.undone)
     possible = 0.0
     finished = 0.0
+    previous = None
     for session, window, is_live in jobs:
         possible += session.replicas * (window.end - window.start)
         finished += _finished(session, window)
-        counter.add_session(session, window, is_live)
+        counter.add_session(session, window, is_live, PlannedRestarts(session, previous, ledger.incidents.all))
+        previous = session
 
     segments = counter.segments
     incidents = ledger.incidents.all if basis == "commits" else []
@@ -104,18 +113,27 @@ def measure(ledger: Ledger) -> Goodput:
     total = sum(count * segment.seconds for segment, count in segments.items())
     kept = sum(count * segment.fresh * segment.seconds for segment, count in segments.items())
     kept -= delays.stalled_in_kept
+    discarded = sum(count * segment.planned * segment.seconds for segment, count in segments.items())
+    idle = max(0.0, possible - total)
+    finished = min(finished, idle)  # late events can postdate an attempt's end
     startup, shutdown = _startup_and_shutdown(ledger.began, jobs)
-    return Goodput(
+    goodput = Goodput(
         basis=basis,
         possible=possible,
         useful=max(0.0, kept - delays.waiting),
         waiting=delays.waiting,
-        lost=max(0.0, total - kept),
-        finished=min(finished, max(0.0, possible - total)),  # late events can postdate an attempt's end
+        lost=max(0.0, total - kept - discarded),
+        finished=finished,
         startup=startup,
         shutdown=shutdown,
         stalled=delays.stalled,
+        planned=discarded + min(counter.planned_downtime, idle - finished),
     )
+    has_failed_vote = any(segment.has_failed and not segment.planned for segment in segments)
+    if ledger.has_failed or has_failed_vote:
+        return goodput
+    # What remains has a harmless cause, such as a replica that starts later than the first.
+    return replace(goodput, waiting=goodput.waiting + goodput.lost + goodput.away, lost=0.0)
 
 
 def _basis(ledger: Ledger) -> Basis:

@@ -70,6 +70,8 @@ class IncidentBook:
             return
         incident.outcome = outcome
         incident.why = why
+        incident.is_parked = False
+        incident.is_stranded = False
         if outcome == "given up":
             self._still_counting.append(incident)
 

@@ -114,6 +114,8 @@ class Incident:
         recovered_in: The ID of the later job in which the replica trained again, if it took one.
         role: In a Monarch job, the name of the replica's mesh.
         explanation: After a hang or a timeout, what the ranks were waiting for, if that is known.
+        is_parked: Whether it is open, and the replica waits for a node.
+        is_stranded: Whether it is parked for nodes that will not return, so that the run continues without it.
     """
 
     replica: int
@@ -143,6 +145,8 @@ class Incident:
     recovered_in: str = ""
     role: str = ""
     explanation: str = ""
+    is_parked: bool = False
+    is_stranded: bool = False
 
     @property
     def label(self) -> str:
@@ -196,6 +200,10 @@ class Incident:
         """The outcome, for display."""
         if self.recovered_in:
             return f"recovered in a later job (ID {self.recovered_in})"
+        if self.is_stranded:
+            return "cannot return in this job for lack of a node"
+        if self.is_parked:
+            return "waiting for a node"
         return "unresolved when its job ended" if self.needs_job else OUTCOMES[self.outcome]
 
     def record_stage(self, stage: str, t: float) -> None:

@@ -4,8 +4,10 @@ The views know of a requeued job, the jobs of a chain, and scripts submitted wit
 plain sbatch, or an array task with a run of its own, appears only when it starts the run. Until then, a command that is
 given its ID says why the job waits, and exits with code 2.
 
-The dashboard repeats its query every 30 s, and `top` every minute. If Slurm is absent or takes over 5 s, a view shows
-how the last job ended.
+Slurm forgets a job some minutes after its end. The run folder then still tells that the job was to continue the run.
+
+The dashboard repeats its query every 30 s, and `top` and the metrics every minute. If Slurm is absent or takes over
+5 s, a view shows how the last job ended.
 """
 
 from __future__ import annotations
@@ -13,25 +15,29 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import RunFolderError
+from slurm_ft.errors import EXIT_DONE, RunFolderError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
-from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.runs import QUERY_TIMEOUT
-from slurm_ft.observe.status import STALE_SECONDS, RunStatus, with_jobs
+from slurm_ft.observe.status import STALE_SECONDS, MissedJob, RunStatus, with_jobs
 from slurm_ft.run_folder.lease import renewed_at
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
 from slurm_ft.slurm.views import QueuedJob, Unreachable
 from slurm_ft.util.files import read_json
+
+QUERY_INTERVAL = 60.0
+"""Seconds between the Slurm queries of a view that stays open."""
 
 
 def job_of(paths: RunPaths, status: RunStatus) -> str:
@@ -57,8 +63,12 @@ def _latest_job(paths: RunPaths, status: RunStatus) -> str:
 
 
 def _submission(paths: RunPaths) -> dict[str, Any]:
+    return _record(paths.submitted)
+
+
+def _record(path: Path) -> dict[str, Any]:
     with contextlib.suppress(RunFolderError):
-        return read_json(paths.submitted)
+        return read_json(path)
     return {}
 
 
@@ -116,7 +126,7 @@ def other_jobs(paths: RunPaths, status: RunStatus, job: str, cluster: str = "") 
 
 
 def with_queues(statuses: Sequence[tuple[RunPaths, RunStatus]], now: float, cluster: str = "") -> list[RunStatus]:
-    """Adds the job that each run waits for. Queries Slurm at most once, and only about runs that are not running."""
+    """Adds each run's queued and missed job. Queries Slurm at most once, and only about runs that are not running."""
     candidates = [possible_jobs(paths, status) if _is_idle(paths, status, now) else [] for paths, status in statuses]
     cluster = cluster or cluster_of(os.environ)
     queue = SlurmClient(cluster=cluster, timeout=QUERY_TIMEOUT).queue([job for jobs in candidates for job in jobs])
@@ -128,8 +138,46 @@ def with_queues(statuses: Sequence[tuple[RunPaths, RunStatus]], now: float, clus
         listed = [queue[job] for job in jobs if job in queue]
         is_awaited = bool(jobs) and status.started is None and _was_submitted_to(paths, cluster)
         never_ran = is_awaited and all(job.state.state.final for job in listed)
-        results.append(replace(status, queued=_next_job(listed, status), never_ran=never_ran))
+        missed = _missed_job(paths, status, queue, cluster) if jobs else None
+        results.append(replace(status, queued=_next_job(listed, status), never_ran=never_ran, missed=missed))
     return results
+
+
+def _missed_job(paths: RunPaths, status: RunStatus, queue: Mapping[str, QueuedJob], cluster: str) -> MissedJob | None:
+    """Returns the last job that was to continue the run, and has ended without starting it."""
+    latest = job_of(paths, status)
+    is_unfinished = status.started is not None and status.ended != EXIT_DONE
+    is_on_other_cluster = bool(_submission(paths)) and not _was_submitted_to(paths, cluster)
+    if not latest or not is_unfinished or is_on_other_cluster:
+        return None
+    for job in reversed(possible_jobs(paths, status)):
+        listed = queue.get(job)
+        if listed is not None and not listed.state.state.final:
+            continue
+        has_missed = _was_requeued(paths, status, listed) if job == latest else _is_later(job, latest)
+        if has_missed and not _has_skipped(paths, job):
+            return MissedJob(job, listed.state.state if listed else None, was_requeued=job == latest)
+    return None
+
+
+def _was_requeued(paths: RunPaths, status: RunStatus, job: QueuedJob | None) -> bool:
+    """Returns whether the run's latest job was requeued after it had started the run. `job` is None if unlisted."""
+    if job is None:  # a head deletes this record when it starts the run
+        return _record(paths.again).get("job_id") == status.job_id
+    if job.requeues and not status.jobs:  # `list` has not read them
+        status = with_jobs(status, ledger_of(paths))
+    knows_requeues = bool(status.jobs) and not status.is_mesh  # a mesh does not record their number
+    return knows_requeues and job.requeues > status.jobs[-1].requeues
+
+
+def _is_later(job: str, latest: str) -> bool:
+    """Returns whether `job` was submitted after `latest`. An earlier job may have failed long before the run began."""
+    return job.isdecimal() and latest.isdecimal() and int(job) > int(latest)
+
+
+def _has_skipped(paths: RunPaths, job: str) -> bool:
+    """Returns whether the job's script has several runs, and has passed over this one because it had ended."""
+    return _record(paths.skipped).get("job_id") == job
 
 
 def _was_submitted_to(paths: RunPaths, cluster: str) -> bool:

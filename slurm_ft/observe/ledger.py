@@ -19,8 +19,9 @@ from slurm_ft.core.loss_curve import LossCurve
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState, State
 from slurm_ft.core.transitions import observe
+from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe.incident_tracker import IncidentTracker
-from slurm_ft.observe.incidents import Vote
+from slurm_ft.observe.incidents import NOT_RESUMED, Vote
 from slurm_ft.observe.lost_updates import LostUpdateCounter
 from slurm_ft.observe.pace import StepPace
 from slurm_ft.observe.sessions import Attempt, SessionLedger
@@ -69,6 +70,12 @@ class Ledger:
     def work(self) -> Work:
         is_undisturbed = self.state.ended == 0 and len(self.sessions) == 1 and not self.incidents.all
         return self.counter.total(is_undisturbed)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the run has had an incident, or has lost a job without notice."""
+        has_lost_job = any(session.ended is None and session.stopped is None for session in self.sessions[:-1])
+        return bool(self.incidents.all) or has_lost_job
 
     @property
     def skipped(self) -> Skipped | None:
@@ -159,6 +166,8 @@ class Ledger:
         # HEAD_STARTED precedes its job's RUN_STARTED. It must not extend the previous job by the time in the queue.
         if session.ended is None and event.kind is not Kind.HEAD_STARTED:
             session.last = max(session.last, event.t)
+        if session.stopped is None and self._is_planned_stop(before, event):
+            session.stopped = event.t
         if event.kind is Kind.RUN_ENDED and session.ended is None:
             session.end_reason = self.end_reason
             session.ended = event.t
@@ -175,6 +184,15 @@ class Ledger:
         self.incidents.add(before, event, self.state, occurred_at(event), votes)
         if votes or event.kind in (Kind.PROGRESS, Kind.BATCHES, Kind.RUN_ENDED):
             self.most_tokens = max(self.most_tokens, self.work.tokens)
+
+    def _is_planned_stop(self, before: RunState, event: Event) -> bool:
+        """Returns whether an event begins to end an unfinished run, although no failure forces that."""
+        if event.kind is Kind.STOP_REQUESTED and not before.is_mesh:  # a mesh records one after lost nodes, too
+            is_resumable = self.state.stop_code in (EXIT_TRY_AGAIN, *STOP_CODES)
+            return is_resumable and not before.stop and not self.state.giving_up
+        if event.kind is Kind.RUN_ENDED and self.state.ended != EXIT_DONE:
+            return not any(incident.outcome in (*NOT_RESUMED, "parted") for incident in self.incidents.of_job)
+        return False
 
     def _record_commits(self, session: SessionLedger, event: Event) -> list[Vote]:
         """Records a COMMITS event, which summarizes many sync steps of many replicas."""

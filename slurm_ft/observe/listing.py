@@ -11,7 +11,15 @@ from slurm_ft.observe.jobs import array_id_of, with_queues
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.liveness import holder, is_alive
 from slurm_ft.observe.runs import all_runs, job_in_name, read
-from slurm_ft.observe.status import RunStatus, shown_state, total_elapsed, total_restarts, whole_run_json, with_jobs
+from slurm_ft.observe.status import (
+    RunStatus,
+    describe_missed,
+    shown_state,
+    total_elapsed,
+    total_restarts,
+    whole_run_json,
+    with_jobs,
+)
 from slurm_ft.run_folder.paths import RunPaths
 
 COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED", "FOLDER", "QUEUE")
@@ -72,8 +80,14 @@ def _cells(entry: ListedRun, now: float) -> list[str]:
         _time(status.jobs[0].started if status.jobs else status.started),
         text.elapsed(total_elapsed(status, now, alive)),
         str(entry.folder),
-        f"{queued.reason}, expected start {_time(queued.expected_start, 'unknown')}" if queued else text.NOTHING,
+        _queue_cell(status),
     ]
+
+
+def _queue_cell(status: RunStatus) -> str:
+    if job := status.queued:
+        return f"{job.reason}, expected start {_time(job.expected_start, 'unknown')}"
+    return describe_missed(status) or text.NOTHING
 
 
 def _time(t: float | None, unknown: str = text.NOTHING) -> str:

@@ -1,8 +1,8 @@
 """Exports a run's metrics to Prometheus, as text or over HTTP.
 
-The names and types in `METRICS` are a stable interface. All values come from the run folder. Counters cover all jobs of
-a run, except `slurm_ft_committed_steps_total`. Times are timestamps, because an age would freeze in a file that is no
-longer updated.
+The names and types in `METRICS` are a stable interface. All values come from the run folder, except that
+`slurm_ft_missed_job_info` needs Slurm. Counters cover all jobs of a run, except `slurm_ft_committed_steps_total`. Times
+are timestamps, because an age would freeze in a file that is no longer updated.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.core.events import get_number
 from slurm_ft.core.state import BY_STEP, IN_PLACE, RANKS_RUN, SPARE, State
-from slurm_ft.errors import RunFolderError, UsageError
+from slurm_ft.errors import EXIT_DONE, RunFolderError, UsageError
 from slurm_ft.observe import ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import KNOWN_CAUSES, LEFT_OUT, Incident
+from slurm_ft.observe.jobs import QUERY_INTERVAL, with_queue
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import RunStatus
+from slurm_ft.observe.status import MissedJob, RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import valid_unicode
 from slurm_ft.util.files import read_json
@@ -45,6 +46,9 @@ METRICS = {
         "gauge", "1 if the run is healthy: its status is recent and all replicas train, or it exited with code 0"
     ),
     "slurm_ft_run_state": Definition("gauge", "1 for the run's current state, 0 for all other states"),
+    "slurm_ft_missed_job_info": Definition(
+        "gauge", "1 if a job that was to continue the run has ended without starting it. Otherwise absent"
+    ),
     "slurm_ft_replicas": Definition("gauge", "Number of replicas in each state"),
     "slurm_ft_replica_training": Definition("gauge", "1 while the replica's ranks are running"),
     "slurm_ft_training_step": Definition("gauge", "Highest training step of any replica"),
@@ -67,7 +71,7 @@ METRICS = {
         "gauge", "Fraction of replica time spent on training steps that were not lost"
     ),
     "slurm_ft_replica_seconds": Definition(
-        "gauge", "Replica time by category: useful, waiting, lost, finished or away (down)"
+        "gauge", "Replica time by category: useful, waiting, lost, finished, away (down) or planned (stops and moves)"
     ),
     "slurm_ft_spares": Definition("gauge", "Number of healthy spare nodes"),
     "slurm_ft_last_news_timestamp_seconds": Definition("gauge", "Unix time of the run's last status update"),
@@ -77,7 +81,7 @@ METRICS = {
 BUCKETS = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, math.inf)
 """Upper bounds of the recovery time histogram, in seconds."""
 RUN_STATES = ("WAITING", "RUNNING", "STOPPING", "DONE", "STOPPED", "FAILED", "DEAD")
-PARTS = ("useful", "waiting", "lost", "finished", "away")
+PARTS = ("useful", "waiting", "lost", "finished", "away", "planned")
 
 
 class Sample(NamedTuple):
@@ -96,6 +100,8 @@ class RunMetrics:
         self._policy = runs.policy_of(paths)[0]
         self._ledger, self._log = ledger.read(paths)
         self._lock = threading.Lock()
+        self._missed: MissedJob | None = None
+        self._queried_at = -math.inf
 
     def read(self, now: float) -> dict[str, list[Sample]]:
         """Returns the samples by metric name, omitting metrics without samples."""
@@ -121,6 +127,9 @@ class RunMetrics:
         run_status = self._read_status(now, status.from_state(state))
         alive = liveness.is_alive(self._paths, run_status, now)
         yield from _of_run(run_status, alive, self._ledger.state.has_diverged)
+        if job := self._missed_job(run_status, alive, now):
+            labels = {"job_id": job.job_id, "state": job.state.name if job.state else "UNKNOWN"}
+            yield Sample("slurm_ft_missed_job_info", labels, 1)
         yield from _of_training(run_status, self._ledger)
         yield from _of_incidents(self._ledger.incidents.all)
         yield from _recoveries(self._ledger.incidents.all)
@@ -130,6 +139,16 @@ class RunMetrics:
             yield Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unhealthy.keys()))
         if run_status.ended is None and (ends := get_number(state, "ends")):
             yield Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)
+
+    def _missed_job(self, run_status: RunStatus, alive: bool | None, now: float) -> MissedJob | None:
+        """Queries Slurm once per QUERY_INTERVAL, and only while an unfinished run is not running."""
+        awaits_job = alive is False or run_status.ended not in (None, EXIT_DONE)
+        if not awaits_job:
+            self._missed = None
+        elif now - self._queried_at >= QUERY_INTERVAL:
+            self._queried_at = now
+            self._missed = with_queue(self._paths, run_status, now).missed
+        return self._missed
 
     def _read_status(self, now: float, state: RunStatus) -> RunStatus:
         """Returns the status from the event log, updated with the newer progress in `state.json`."""

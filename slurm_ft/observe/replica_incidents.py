@@ -96,6 +96,9 @@ class ReplicaIncidents:
 
         if replica.state in FINAL and previous.state not in FINAL:
             self._replica_ended(replica, ongoing)
+        elif incident := self._book.find_open(replica.id):
+            incident.is_parked = replica.state is State.PARKED
+            incident.is_stranded = incident.is_parked and replica.is_stranded
 
     def _open_without_failure(self, replica: Replica, event: Event, state: RunState, t: float) -> None:
         """Opens an incident if the event reports a disturbance that the replica may survive without a restart."""

@@ -62,7 +62,14 @@ REPLICA_KEYS = (
     "tokens",
     "reason",
 )
-SHARES = {"useful": "useful", "waiting": "waiting", "lost": "lost", "finished": "finished", "away": "down"}
+SHARES = {
+    "useful": "useful",
+    "waiting": "waiting",
+    "lost": "lost",
+    "finished": "finished",
+    "away": "down",
+    "planned": "planned",
+}
 """The parts of the goodput, with their display names."""
 TIMES = ("possible", *SHARES, "stalled", "startup", "shutdown")
 
@@ -145,6 +152,11 @@ class Report:
     def was_interrupted(self) -> bool:
         """Whether a failure, a move or a new job has interrupted the training. Only then is goodput worth showing."""
         return self.training.has_failed or bool(self.moves) or self.sessions > 1
+
+    @property
+    def has_planned_restarts(self) -> bool:
+        """Whether a stop, a time limit or a move has cost time, and the training has gone on."""
+        return self.goodput.planned > 0 and (bool(self.moves) or self.sessions > 1)
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -267,7 +279,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += ["", *text.table(columns, rows, RIGHT), *job_lines(status, len(status.jobs)), ""]
     for job_id, notes in report.resumes:
         output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
-    output += _incident_section(report)
+    output += _incident_section(with_shown_incidents(report, alive))
     output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)
     output += jit.lines(report.jit_checkpoints, len(status.replicas) > 1)
@@ -286,6 +298,11 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     if report.advice:
         output += ["", *(f"advice: {text.clean(message)}" for message in report.advice)]
     return output
+
+
+def with_shown_incidents(report: Report, alive: bool | None) -> Report:
+    is_dead = report.status.state(alive) == "DEAD"
+    return replace(report, incidents=tuple(story.as_shown(incident, is_dead) for incident in report.incidents))
 
 
 def _incident_section(report: Report) -> list[str]:
@@ -335,7 +352,7 @@ def _timeline(incident: Incident, has_several: bool) -> str:
         names = [name for name in names if name != "progressed"]
     parts += [f"{name} {text.short(incident.stages[name])}" for name in names]
     has_outlasted_job = incident.needs_job or incident.recovered_in
-    if incident.restart_level and not has_outlasted_job:
+    if incident.restart_level and not has_outlasted_job and not incident.is_parked:
         parts.append(f"({incident.restart_description})")
     if incident.outcome != "healed" or incident.recovered_in:
         outcome = incident.outcome_description
@@ -376,8 +393,13 @@ def _time_lines(report: Report) -> list[str]:
     output = []
     if report.was_interrupted:
         unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
-        spent = "  ".join(f"{label} {getattr(goodput, name):.1f}" for name, label in SHARES.items())
+        shares = {name: label for name, label in SHARES.items() if name != "planned" or goodput.planned}
+        spent = "  ".join(f"{label} {getattr(goodput, name):.1f}" for name, label in shares.items())
         output.append(f"time in {unit}: {spent}")
+    if report.has_planned_restarts:
+        failures = 100 * (goodput.lost + goodput.away) / goodput.possible
+        planned = 100 * goodput.planned / goodput.possible
+        output.append(f"planned restarts cost {planned:.1f} % of the time, and failures {failures:.1f} %")
     overheads = []
     if goodput.startup is not None:
         overheads.append(f"startup {text.short(goodput.startup)}")

@@ -9,17 +9,11 @@ from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from slurm_ft.observe.incidents import Vote
+from slurm_ft.observe.planned import PlannedRestarts, Window
 from slurm_ft.observe.sessions import Attempt, SessionLedger
 
 Basis = Literal["commits", "progress", "time"]
 """What a run is measured by: torchft's votes, the reported training steps, or only the times of its attempts."""
-
-
-class Window(NamedTuple):
-    """The measured part of a session, as Unix times."""
-
-    start: float
-    end: float
 
 
 class Segment(NamedTuple):
@@ -32,6 +26,7 @@ class Segment(NamedTuple):
         weight: Its weight in the median step time. 0 for the start of an attempt, which may include compilation.
         has_failed: Whether it includes a failed vote.
         is_batch: Whether it has several commits of one quorum, and so may last for days.
+        planned: The fraction of the work that a planned restart has discarded or repeated.
     """
 
     start: float
@@ -42,40 +37,54 @@ class Segment(NamedTuple):
     weight: int = 1
     has_failed: bool = False
     is_batch: bool = False
+    planned: float = 0.0
 
     @property
     def seconds(self) -> float:
         return self.end - self.start
 
+    def discarded_as_planned(self) -> Segment:
+        """Returns the segment with all of its lost work put down to a planned restart."""
+        return self._replace(planned=1 - self.fresh)
+
 
 _TimedVote = tuple[float, Vote, bool, bool]
 """A vote as one replica has seen it: when its work began, the vote, whether the replica was left out of it, and whether
 it is the attempt's first. It is a plain tuple for speed."""
+_Uptimes = dict[tuple[int, int], Window]
+"""The time that the segments of each attempt cover, by replica and attempt."""
 
 
 class SegmentCounter:
     """Counts the segments of a run in `segments`. Those of one replica never overlap, and lie within a window.
 
-    `undone` has, for each vote, how many of its last sync steps were rolled back.
+    `undone` has, for each vote, how many of its last sync steps were rolled back. `planned_downtime` has the
+    replica-seconds between the segments that are due to planned restarts.
     """
 
     def __init__(self, basis: Basis, undone: Counter[Vote]) -> None:
         self.segments = Counter[Segment]()
+        self.planned_downtime = 0.0
         self._basis = basis
         self._undone = undone
         self._highest_steps: dict[int, int] = {}  # each replica's highest training step so far
+        self._failed_steps: dict[int, int] = {}  # likewise, but only of the attempts that a failure has ended
 
-    def add_session(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+    def add_session(self, session: SessionLedger, window: Window, is_live: bool, planned: PlannedRestarts) -> None:
         """Adds the segments of the run's next job. `is_live` says that the job is still running."""
         if self._basis == "commits":
-            self._add_with_commits(session, window, is_live)
+            uptimes = self._add_with_commits(session, window, is_live, planned)
         else:
-            self._add_without_commits(session, window, is_live)
+            uptimes = self._add_without_commits(session, window, is_live, planned)
+        self.planned_downtime += planned.downtime(window, uptimes)
 
-    def _add_with_commits(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+    def _add_with_commits(
+        self, session: SessionLedger, window: Window, is_live: bool, planned: PlannedRestarts
+    ) -> _Uptimes:
+        uptimes: _Uptimes = {}
         shared = Counter[_TimedVote]()  # what replicas share is cut only once, which speeds up long runs
         covered_until: dict[int, float] = {}  # by replica
-        for _, attempt in sorted(session.attempts.items()):
+        for key, attempt in sorted(session.attempts.items()):
             up_since = attempt.up_since(uses_torchft=True)
             if up_since is None:
                 continue
@@ -91,26 +100,44 @@ class SegmentCounter:
             is_kept = attempt.succeeded or (is_live and attempt.end is None)
             interval = max((vote.commits.lost or 1 for vote in votes[-2:]), default=0)
             after_last_vote = Segment(last_end, end, float(is_kept), interval, weight=0)
+            if planned.has_ended(attempt):
+                after_last_vote = after_last_vote.discarded_as_planned()
             if clipped := _clip(after_last_vote, window.start, window.end):
                 self.segments[clipped] += 1
             covered_until[attempt.replica] = max(last_end, end)
+            uptimes[key] = Window(start, covered_until[attempt.replica])
 
         for (start, vote, is_left_out, is_first), count in shared.items():
             for segment in _of_vote(start, vote, self._undone[vote], is_left_out, is_first):
                 if clipped := _clip(segment, start, window.end):
+                    if planned.has_discarded(vote):
+                        clipped = clipped.discarded_as_planned()
                     self.segments[clipped] += count
+        return uptimes
 
-    def _add_without_commits(self, session: SessionLedger, window: Window, is_live: bool) -> None:
+    def _add_without_commits(
+        self, session: SessionLedger, window: Window, is_live: bool, planned: PlannedRestarts
+    ) -> _Uptimes:
+        uptimes: _Uptimes = {}
         covered_until: dict[int, float] = {}  # by replica
-        for _, attempt in sorted(session.attempts.items()):
+        for key, attempt in sorted(session.attempts.items()):
             if self._basis == "progress":
                 candidates = self._cut_at_samples(attempt, session)
             else:
                 candidates = _from_time(attempt, session, is_running=is_live and attempt.end is None)
+            if not candidates:
+                continue
+            if planned.has_ended(attempt):
+                candidates[-1] = candidates[-1].discarded_as_planned()  # the time after its last report or checkpoint
+            elif attempt.samples and not attempt.succeeded:
+                _, reached = max(attempt.samples)
+                self._failed_steps[attempt.replica] = max(reached, self._failed_steps.get(attempt.replica, -1))
             for segment in candidates:
                 if clipped := _clip(segment, covered_until.get(attempt.replica, window.start), window.end):
                     self.segments[clipped] += 1
                     covered_until[attempt.replica] = clipped.end
+            uptimes[key] = Window(candidates[0].start, covered_until.get(attempt.replica, candidates[0].start))
+        return uptimes
 
     def _cut_at_samples(self, attempt: Attempt, session: SessionLedger) -> list[Segment]:
         """Returns the segments between an attempt's progress samples, and advances its replica's highest step."""
@@ -125,7 +152,14 @@ class SegmentCounter:
                 # The script has begun another training, which repeats nothing.
                 last_step = 0
                 highest = 0
-            segments.append(_between_samples(at, t, last_step, step, highest))
+                self._failed_steps.pop(attempt.replica, None)
+            segment = _between_samples(at, t, last_step, step, highest)
+            if step != last_step:
+                # If only failures had ended attempts, no more than this would be repeated.
+                failed_at = self._failed_steps.get(attempt.replica, -1)
+                without_plans = _between_samples(at, t, last_step, step, failed_at)
+                segment = segment._replace(planned=max(0.0, without_plans.fresh - segment.fresh))
+            segments.append(segment)
             at = max(at, t)
             last_step = step
             self._highest_steps[attempt.replica] = max(highest, step)

@@ -28,6 +28,8 @@ class Attempt:
     succeeded: bool = False
     moved: bool = False
     """A planned move has taken over all its work."""
+    has_left_for_move: bool = False
+    """A planned move has ended it, with or without its work."""
     healed_at: set[int] = field(default_factory=set)
     """The sync steps in which it received a peer's state."""
     left_out: set[Vote] = field(default_factory=set)
@@ -118,6 +120,8 @@ class SessionLedger:
     """The latest attempt of each replica."""
     ended: float | None = None
     code: int | None = None
+    stopped: float | None = None
+    """When a stop began that no failure has forced, such as the user's or that for the time limit."""
     job_id: str = ""
     requeues: int = 0
     restarts: int | None = None
@@ -171,6 +175,7 @@ class SessionLedger:
         attempt.succeeded = new.state is State.FINISHED
         move = after.moves.current
         if move and move.stopped and (move.replica, move.attempt) == (old.id, old.attempt):
+            attempt.has_left_for_move = True
             attempt.moved = move.method is not Method.RESTART
         has_trained = bool(attempt.votes or attempt.samples)
         if attempt.moved and has_trained:  # the pause is downtime, not lost work

@@ -10,7 +10,7 @@ import contextlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.core import divergence, nonfinite, progress_text
 from slurm_ft.core.decide import decide, explain, explain_mesh
@@ -23,6 +23,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.reasons import explain_pending
+from slurm_ft.slurm.states import SlurmState
 from slurm_ft.slurm.views import QueuedJob
 from slurm_ft.util.files import read_json
 
@@ -111,6 +112,14 @@ class JobRow:
     end_reason: str
 
 
+class MissedJob(NamedTuple):
+    """A job that was to continue a run, and has ended without starting it. `state` is None if Slurm lacks it."""
+
+    job_id: str
+    state: SlurmState | None
+    was_requeued: bool
+
+
 @dataclass(frozen=True)
 class RunStatus:
     """The status of a run at one point in time.
@@ -135,6 +144,7 @@ class RunStatus:
         queue_error: Why that query has failed, if it has.
         never_ran: Whether that query shows that all submitted jobs have ended without starting the run.
         is_mesh: Whether the run is a mesh that its own program supervises. Only set together with `jobs`.
+        missed: The job that was to continue the run, if the query for `queued` shows that it has not.
     """
 
     t: float | None
@@ -156,6 +166,7 @@ class RunStatus:
     queue_error: str = ""
     never_ran: bool = False
     is_mesh: bool = False
+    missed: MissedJob | None = None
 
     @property
     def roles(self) -> tuple[str, ...]:
@@ -440,6 +451,22 @@ def describe_queue(status: RunStatus) -> str:
     return f"job {job.job_id} is queued: {why}; expected start: {start}"
 
 
+def describe_missed(status: RunStatus) -> str:
+    """Returns what has become of the job that has not continued the run, or "" if there is none."""
+    job = status.missed
+    if job is None:
+        return ""
+    subject = f"job {job.job_id} was requeued, but" if job.was_requeued else f"job {job.job_id}"
+    if job.state is None:  # it has most likely ended, but it may also be on another cluster, or hidden from this user
+        return f"{subject} has not started the run, and Slurm does not list it"
+    return f"{subject} ended as {job.state.name} before it started the run"
+
+
+def describe_next_jobs(status: RunStatus) -> list[str]:
+    """Returns what Slurm says of the jobs after the latest one that has run."""
+    return [line for line in (describe_missed(status), describe_queue(status)) if line]
+
+
 def job_cells(status: RunStatus) -> list[list[str]]:
     """Returns the JOB_COLUMNS of each job, if there are several or another is queued."""
     rows = []
@@ -579,8 +606,13 @@ def whole_run_json(status: RunStatus, now: float, alive: bool | None) -> dict[st
     queued = None
     if job := status.queued:
         queued = {"job_id": job.job_id, "reason": job.reason, "expected_start": text.iso(job.expected_start)}
+    missed = {}
+    if status.missed is not None:
+        state = status.missed.state
+        missed = {"missed_job": {"job_id": status.missed.job_id, "state": state.name if state else None}}
     return {
         "queued": queued,
+        **missed,
         **({"queue_error": status.queue_error} if status.queue_error else {}),
         "total_elapsed": text.rounded(total_elapsed(status, now, alive)),
         "total_restarts": total_restarts(status),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from slurm_ft.core.preset import REHEARSAL
@@ -12,7 +13,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.incidents import STAGES, Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import RunStatus, describe_queue
+from slurm_ft.observe.status import RunStatus, describe_next_jobs
 from slurm_ft.train.notices import MPI_WARNING
 
 TRACEBACK_LINES = 40
@@ -42,6 +43,13 @@ def consequence(incident: Incident) -> str | None:
     return f"as a result, {incident.consequence}"
 
 
+def as_shown(incident: Incident, is_dead: bool) -> Incident:
+    """Returns the incident for display. In a dead run, nothing recovers, and no event has recorded that."""
+    if is_dead and incident.outcome == "open":
+        return replace(incident, outcome="interrupted", is_parked=False, is_stranded=False)
+    return incident
+
+
 def outcome(incident: Incident) -> str:
     """Returns how the incident has ended, with the duration of a recovery within its job."""
     has_recovered_in_job = incident.outcome == "healed" and not incident.recovered_in
@@ -58,14 +66,15 @@ def last(incidents: Sequence[Incident]) -> Incident | None:
 
 
 def outcome_lines(status: RunStatus, end_reason: str) -> list[str]:
-    """Returns how the latest job has ended and why the next one waits, as far as that applies."""
-    lines = []
-    queue = describe_queue(status)
-    if queue:
-        lines.append(queue)
+    """Returns how the latest job has ended and what has become of the next one, as far as that applies."""
+    lines = describe_next_jobs(status)
     if status.ended is not None:
         end = describe_end(status.ended, end_reason, is_mesh=status.is_mesh or bool(status.roles))
-        lines.append(f"the last job ended with {end}" if status.queued else end)
+        if status.queued:
+            end = f"the last job ended with {end}"
+        elif status.missed:
+            end = f"before that, the run ended with {end}"
+        lines.append(end)
     return [text.clean(line) for line in lines]
 
 
@@ -74,13 +83,13 @@ def last_failure_json(ledger: Ledger) -> dict[str, Any] | None:
     return None if incident is None else incident_json(incident)
 
 
-def last_failure_lines(ledger: Ledger) -> list[str]:
+def last_failure_lines(ledger: Ledger, is_dead: bool = False) -> list[str]:
     """Returns one line for the run's last incident, or none."""
     incident = last(ledger.incidents.all)
     if incident is None:
         return []
     has_ended_earlier_job = incident.outcome != "healed" and incident not in ledger.incidents.of_job
-    ending = "in an earlier job" if has_ended_earlier_job else outcome(incident)
+    ending = "in an earlier job" if has_ended_earlier_job else outcome(as_shown(incident, is_dead))
     return [text.clean(f"{heading('last', incident, ledger)}: {cause(incident)}; {ending}")]
 
 
@@ -183,13 +192,15 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
         "outcome": incident.outcome,
         "why": incident.why,
+        "parked": incident.is_parked,
+        "stranded": incident.is_stranded,
         "recovered_in": incident.recovered_in,
         "survivor_commits": incident.survivor_commits,
         "survivor_lost_steps": incident.lost,
         "log": incident.log,
         "traceback": incident.traceback,
     }
-    for optional in ("role", "explanation", "recovered_in"):
+    for optional in ("role", "explanation", "parked", "stranded", "recovered_in"):
         if not fields[optional]:
             del fields[optional]
     return fields

@@ -26,7 +26,7 @@ class Training:
         loss: The mean loss of the replicas that have one for `loss_step`.
         eta: The seconds of training that remain at the recent pace. None if the run has ended or is stalled.
         lost: The updates that restarts have undone.
-        has_failed: Whether the run has had a failure or has lost updates. If not, views show no cost of failures.
+        has_failed: Whether the run has had a failure. If not, views show no cost of failures.
         protection: The latest statement of protection (core/protection.py).
         loss_step: The highest training step with a loss.
         has_roles: Whether the run is a Monarch job. Only its program knows what a failure has undone.
@@ -53,14 +53,13 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
     if status.ended is None and not status.stalls:
         eta = ledger.pace.seconds_left(step, total_steps)
     loss, loss_step = _newest_loss(status)
-    has_failed = _has_failed(ledger)
     training = Training(
         step=step,
         total_steps=total_steps,
         loss=loss,
         eta=eta,
-        lost=_lost_updates(ledger, status, has_failed),
-        has_failed=has_failed,
+        lost=_lost_updates(ledger, status),
+        has_failed=ledger.has_failed,
         protection=ledger.protection,
         loss_step=loss_step,
         has_roles=bool(status.roles),
@@ -82,16 +81,11 @@ def _newest_loss(status: RunStatus) -> tuple[float | None, int | None]:
     return sum(losses) / len(losses), newest.loss_step
 
 
-def _has_failed(ledger: Ledger) -> bool:
-    has_lost_job = any(session.ended is None for session in ledger.sessions[:-1])
-    return bool(ledger.incidents.all or ledger.lost_updates.total.at_least or has_lost_job)
-
-
-def _lost_updates(ledger: Ledger, status: RunStatus, has_failed: bool) -> LostUpdates:
+def _lost_updates(ledger: Ledger, status: RunStatus) -> LostUpdates:
     """Returns the ledger's count of lost updates, as far as it holds for this kind of run."""
     lost = ledger.lost_updates.total
     if status.roles:
-        return LostUpdates(exact=not has_failed)
+        return LostUpdates(exact=not ledger.has_failed and not lost.at_least)
     if ledger.state.is_mesh and lost.at_least:  # it does not learn which checkpoint a restart has loaded
         return LostUpdates(exact=False)
     if _awaits_resume(ledger):
@@ -132,7 +126,8 @@ def lines(training: Training) -> list[str]:
     With torchft, failures cost batches. "updates lost: 0" would seem to contradict that count, and is left out.
     """
     counts_batches = training.work.planned_batches and training.lost.is_none
-    shows_lost = training.has_failed and not training.has_roles and not counts_batches
+    may_have_lost = training.has_failed or training.lost.at_least  # a stop loses the steps after its checkpoint
+    shows_lost = may_have_lost and not training.has_roles and not counts_batches
     lost = training.lost if shows_lost else None
     progress = describe_progress(
         training.step, training.total_steps, training.eta, training.loss, lost, training.loss_step

@@ -22,7 +22,7 @@ from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.participation import participants
 from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants_chart
-from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure
+from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure, planned_cost
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import (
     JOB_COLUMNS,
@@ -164,7 +164,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         data = replace(data, snapshot=with_jobs(with_newest(data.status, paths), ledger))
     alive = liveness.is_alive(paths, data.status, now)
     status = data.status
-    data = replace(data, training=training.summarize(ledger, status, alive))
+    data = replace(report.with_shown_incidents(data, alive), training=training.summarize(ledger, status, alive))
     axis = Axis(ledger.began or 0.0, max(status.t or 0.0, ledger.began or 0.0))
     changes = participants(ledger)
     rows = bars(data, axis)
@@ -172,6 +172,8 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     answers = [health(data, alive, now, describe_job(paths, status) or "")]
     if data.training.has_failed:
         answers += [last_failure(data, alive), failure_cost(data)]
+    if data.has_planned_restarts:
+        answers.append(planned_cost(data))
     return {
         "report": data,
         "status": status,
@@ -231,8 +233,8 @@ def _shares(data: Report) -> list[tuple[str, float, str, str]]:
     goodput = data.goodput
     if goodput.percent is None or not data.was_interrupted:
         return []
-    has_several = len(data.status.replicas) > 1
-    parts = ((name, getattr(goodput, name)) for name in report.SHARES if has_several or name != "finished")
+    applies = {"finished": len(data.status.replicas) > 1, "planned": goodput.planned > 0}
+    parts = ((name, getattr(goodput, name)) for name in report.SHARES if applies.get(name, True))
     return [(name, 100 * value / goodput.possible, span(value), PARTS[name]) for name, value in parts]
 
 

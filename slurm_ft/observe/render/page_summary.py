@@ -1,4 +1,4 @@
-"""The cards at the top of the report page: health and, after a failure, the last one and the cost of all."""
+"""The cards at the top of the report page: health, the last failure, and what failures and planned restarts cost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from slurm_ft.core.roles import with_role
 from slurm_ft.errors import EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import story, text
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import STALE_SECONDS, describe_queue
+from slurm_ft.observe.status import STALE_SECONDS, describe_missed, describe_next_jobs, describe_queue
 from slurm_ft.observe.text import span, utc_time
 
 MAX_HEADLINE_WIDTH = 300
@@ -35,7 +35,9 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     state = status.state(alive).partition(":")[0]
     rows = status.replicas
     if status.queued:
-        return answer("warn", "It is waiting for its job", describe_queue(status))
+        return answer("warn", "It is waiting for its job", "; ".join(describe_next_jobs(status)))
+    if status.missed:
+        return answer("bad", "No, its next job has not resumed it", describe_missed(status))
     if state == "WAITING":
         return answer("warn", "It has not started", job_state or describe_queue(status))
     if state == "DEAD":
@@ -88,9 +90,7 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
         )
     last = story.last(data.incidents)
     if last is None:
-        return Answer(
-            question, "An earlier job", "it ended without saving its last updates, or without a record of its end"
-        )
+        return Answer(question, "An earlier job", "it ended without a record of its end")
     names_replica = last.replica >= 0 and len(data.status.replicas) > 1
     prefix = f"Replica {with_role(last.replica, last.role)}: " if names_replica else ""
     detail = "; ".join(filter(None, (f"{utc_time(last.failed)}: {story.outcome(last)}", story.consequence(last))))
@@ -107,11 +107,19 @@ def failure_cost(data: Report) -> Answer:
         return Answer(question, "Not known yet", "training has not started")
     lost = {name: getattr(goodput, name) for name in ("lost", "away")}
     total = sum(lost.values())
-    cost = 100 * total / goodput.possible
     largest = max(lost, key=lost.__getitem__)
-    headline = f"{cost:.1f} % of the training time" if cost >= 0.05 else "Almost nothing"
+    return _cost(question, data, total, f"most of it: {PARTS[largest]}")
+
+
+def planned_cost(data: Report) -> Answer:
+    return _cost("What did planned restarts cost?", data, data.goodput.planned, PARTS["planned"])
+
+
+def _cost(question: str, data: Report, seconds: float, cause: str) -> Answer:
+    percent = 100 * seconds / data.goodput.possible
+    headline = f"{percent:.1f} % of the training time" if percent >= 0.05 else "Almost nothing"
     summed = ", summed over all replicas" if len(data.status.replicas) > 1 else ""
-    detail = f"{span(total)}{summed}; most of it: {PARTS[largest]}" if total >= 0.001 else ""
+    detail = f"{span(seconds)}{summed}; {cause}" if seconds >= 0.001 else ""
     return Answer(question, headline, detail)
 
 
@@ -120,5 +128,6 @@ PARTS = {
     "waiting": "slow steps, such as those with a checkpoint",
     "lost": "training steps that were lost, repeated or held up by a failure",
     "finished": "replicas that had finished and waited for the others",
-    "away": "restarts",
+    "away": "restarts after failures",
+    "planned": "stops, time limits, preemptions and moves",
 }

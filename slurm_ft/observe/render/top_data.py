@@ -12,10 +12,10 @@ from dataclasses import dataclass, field, replace
 
 from slurm_ft.core.events import Event
 from slurm_ft.errors import RunFolderError
-from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, training
+from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, story, training
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
-from slurm_ft.observe.jobs import describe_job, job_of, with_queue
+from slurm_ft.observe.jobs import QUERY_INTERVAL, describe_job, job_of, with_queue
 from slurm_ft.observe.pace import samples
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.step_creation import with_srun_reasons
@@ -25,8 +25,6 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, cluster_of
 from slurm_ft.util.files import read_json
 
-QUERY_INTERVAL = 60.0
-"""Seconds between Slurm queries."""
 RATE_SECONDS = 60
 MAX_HISTORY = 5000
 SHOWN_INCIDENTS = 4
@@ -110,17 +108,20 @@ class Watch:
             run_status = self._with_queue(run_status, now)
             stale = liveness.stale_warning(self.paths, run_status, now, alive)
             summary = training.summarize(self._ledger, run_status, alive)
+            is_dead = run_status.state(alive) == "DEAD"
             return View(
                 now=now,
                 status=run_status,
                 alive=alive,
                 time_left=self._ends - now if run_status.ended is None and self._ends < math.inf else None,
                 training=summary,
-                goodput=measure(self._ledger).percent if summary.has_failed else None,
+                goodput=measure(self._ledger).percent if summary.has_failed or summary.lost.at_least else None,
                 steps_per_second=rate(self._trend.steps),
                 tokens_per_second=(rate(self._trend.steps) or 0) * self._tokens_per_step(run_status) or None,
                 losses=self._trend.losses,
-                incidents=tuple(self._ledger.incidents.all[-SHOWN_INCIDENTS:]),
+                incidents=tuple(
+                    story.as_shown(each, is_dead) for each in self._ledger.incidents.all[-SHOWN_INCIDENTS:]
+                ),
                 notes=tuple(filter(None, (self._queue, stale, *run_status.problems))),
             )
 
@@ -159,13 +160,14 @@ class Watch:
         is_settled = run_status.ended is None or not liveness.is_held(self.paths, now)
         if (has_changed and is_settled) or now - self._queried_at >= QUERY_INTERVAL:
             self._query_slurm(run_status, now)
-        return replace(run_status, queued=self._queried.queued)
+        return replace(run_status, queued=self._queried.queued, missed=self._queried.missed)
 
     def _query_slurm(self, run_status: RunStatus, now: float) -> None:
         """Updates the job's remaining time or pending reason."""
         self._queried_at = now
         self._queried = with_queue(self.paths, run_status, now)
-        self._queue = status.describe_queue(self._queried) or describe_job(self.paths, self._queried) or ""
+        next_jobs = "; ".join(status.describe_next_jobs(self._queried))
+        self._queue = next_jobs or describe_job(self.paths, self._queried) or ""
         is_in_job = run_status.started is not None and run_status.ended is None
         if is_in_job and (job := job_of(self.paths, run_status)):
             response = SlurmClient(cluster=cluster_of(os.environ)).job(job)

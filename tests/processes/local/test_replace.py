@@ -103,7 +103,9 @@ def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
     assert slurm_ft.Run(run.paths.root).replace("local0") == {"local0": "local1"}
     assert run.finished() == 0 and run.until(Kind.MOVE_ENDED).data["method"] == "snapshot"
     assert run.until(Kind.PROGRESSED, count=2).data.get("source") != "none"
-    assert slurm_ft.Run(run.paths.root).report().goodput.lost == 0
+    goodput = slurm_ft.Run(run.paths.root).report().goodput
+    assert goodput.lost == 0
+    assert goodput.planned > 0
     for rank in range(2):
         weights = [*map(int, (run.folder / f"updates-{rank}").read_text().split())]
         assert weights == [(rank + 1) * step for step in range(1, len(weights) + 1)]

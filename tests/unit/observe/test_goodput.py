@@ -180,7 +180,7 @@ def test_categories_add_up_for_arbitrary_events(sessions: list[tuple], in_order:
     assert ledger.state == fold(events)  # the ledger's shortcut for quorum events is safe
     measured = measure(ledger)
     assert measured.percent is None or 0.0 <= measured.percent <= 100.0
-    parts = (measured.useful, measured.waiting, measured.lost, measured.finished, measured.away)
+    parts = (measured.useful, measured.waiting, measured.lost, measured.finished, measured.away, measured.planned)
     assert all(part >= 0.0 for part in parts)
     assert sum(parts) == pytest.approx(measured.possible, abs=1e-3)
 

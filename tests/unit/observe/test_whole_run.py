@@ -12,6 +12,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.observe import report, story
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.metrics import RunMetrics
 from slurm_ft.observe.render import page
 from slurm_ft.observe.render.page_charts import Axis
 from slurm_ft.observe.render.top_data import Watch
@@ -93,6 +94,113 @@ def test_which_job_a_run_waits_for(tmp_path, slurm, code, queue, job):
     run = json.loads(call("status", paths.root, "--json"))["run"]
     assert (run["queued"] or {}).get("job_id") == job
     assert run["exit_code"] == code and run["state"] != "QUEUED"
+
+
+def views_of(paths):
+    views = [call(name, paths.root) for name in ("status", "explain", "report")]
+    return [*views, call("list", "--runs", paths.root.parent), page.of_run(paths), *Watch(paths).poll().notes[:1]]
+
+
+@pytest.mark.parametrize("code", [75, None])
+@pytest.mark.parametrize(
+    ("state", "told", "advice"),
+    [
+        (
+            "FAILED",
+            "ended as FAILED before it started the run",
+            "how its script gets to `slurm-ft run` after a requeue",
+        ),
+        ("CANCELLED", "ended as CANCELLED before it started the run", "advice: to resume the run, submit it again"),
+        (None, "has not started the run, and Slurm does not list it", "`sacct --duplicates -j 4711`"),
+    ],
+)
+def test_all_views_name_a_requeued_job_that_has_not_started_the_run(tmp_path, slurm, code, state, told, advice):
+    paths = between_jobs(tmp_path / "run", code)
+    write_json(paths.again, {"after": "4711", "job_id": "4711"})
+    slurm.queue = f"4711|4711|{state}|1|N/A|None|\n" if state else ""
+    views = views_of(paths)
+    assert [f"job 4711 was requeued, but {told}" in view for view in views] == [True] * 6
+    assert advice in views[1] and "unless it is in the queue" not in views[1]
+    slurm.calls.clear()
+    assert json.loads(call("status", paths.root, "--json"))["run"]["missed_job"] == {"job_id": "4711", "state": state}
+    assert len(slurm.calls) == 1
+
+
+@pytest.mark.parametrize(
+    ("restart", "queue", "files", "job"),
+    [
+        pytest.param(0, "4711|4711|FAILED|0|N/A|None|\n", {}, None, id="not requeued"),
+        pytest.param(1, "4711|4711|FAILED|1|N/A|None|\n", {}, None, id="requeued before the run"),
+        pytest.param(0, "4711|4711|FAILED|1|N/A|None|\n", {}, "4711", id="requeued by Slurm"),
+        pytest.param(0, "4711|4711|FAILED|1|N/A|None|\n", {"skipped": {"job_id": "4711"}}, None, id="skipped"),
+        pytest.param(0, "", {}, None, id="forgotten, and not requeued"),
+        pytest.param(0, REQUEUED, {"again": {"job_id": "4711"}}, None, id="pending"),
+        pytest.param(0, None, {"again": {"job_id": "4711"}}, None, id="no response"),
+        pytest.param(0, "", {"chain": {"links": ["4710", "4711", "4712"]}}, "4712", id="next link"),
+        pytest.param(0, "", {"chain": {"links": ["4710", "4711"]}}, None, id="last link"),
+        pytest.param(0, "", {"submitted": {"job_id": "4800"}}, "4800", id="submitted again"),
+        pytest.param(0, "", {"submitted": {"job_id": "4700"}}, None, id="older submission"),
+        pytest.param(0, "", {"submitted": {"job_id": "4800", "cluster": "other"}}, None, id="other cluster"),
+    ],
+)
+def test_which_job_has_missed_the_run(tmp_path, slurm, monkeypatch, restart, queue, files, job):
+    monkeypatch.setattr("slurm_ft.observe.listing.holder", lambda _: SimpleNamespace(epoch=1))
+    state = {"t": T0 + 10, "job_id": "4711", "cluster": "slurm", "started": T0, "ended": 75}
+    paths = write_run(tmp_path / "run", training(restart=restart).ended(10, 75).sorted(), state)
+    for name, content in files.items():
+        write_json(getattr(paths, name), content)
+    slurm.queue = queue
+    [listed] = json.loads(CliRunner().invoke(cli, ["list", "--runs", str(tmp_path), "--json"]).stdout)["runs"]
+    for run in (listed, json.loads(call("status", paths.root, "--json"))["run"]):
+        assert run.get("missed_job", {}).get("job_id") == job
+
+
+def test_metrics_ask_for_a_missed_job_once_a_minute(tmp_path, slurm):
+    metrics = RunMetrics(between_jobs(tmp_path / "run"))
+    slurm.queue = REQUEUED
+    assert "slurm_ft_missed_job_info" not in metrics.read(T0 + 100)
+    slurm.queue = "4711|4711|FAILED|1|N/A|None|\n"
+    assert "slurm_ft_missed_job_info" not in metrics.read(T0 + 159)
+    [sample] = metrics.read(T0 + 160)["slurm_ft_missed_job_info"]
+    assert sample.labels == {"run": "run", "job_id": "4711", "state": "FAILED"}
+    assert len(slurm.calls) == 2
+
+
+def parked(is_stranded):
+    history = History(2)
+    for replica in range(2):
+        history.launch(0.1, replica).ranks(0.5, replica).progressed(1, replica)
+    history.at(5, Kind.AGENT_LOST, 1, step=1, index=0, host="node2", what="node2 was lost")
+    history.at(6, Kind.STEP_ENDING, 1, step=1, then="PENDING", why="node2 was lost")
+    history.at(7, Kind.STEP_EXITED, 1, step=1, code=1, what="ended").at(8, Kind.PARKED, 1, why="node2 was lost")
+    if is_stranded:
+        history.at(9, Kind.HOST_REMOVED, host="node2").at(10, Kind.STRANDED, 1, why="no spare node is left")
+    return history
+
+
+@pytest.mark.parametrize(
+    ("is_alive", "is_stranded", "outcome"),
+    [
+        (True, False, "waiting for a node"),
+        (True, True, "cannot return in this job for lack of a node"),
+        (False, False, "interrupted by the end of the job"),
+    ],
+)
+def test_no_view_calls_a_replica_recovering_that_is_not(tmp_path, monkeypatch, is_alive, is_stranded, outcome):
+    monkeypatch.setattr("slurm_ft.observe.liveness.is_held", lambda *_: is_alive)
+    paths = write_run(tmp_path / "run", parked(is_stranded).sorted())
+    [in_top] = Watch(paths).poll().incidents
+    views = [call(name, paths.root) for name in ("status", "explain", "report")]
+    for view in (*views, page.of_run(paths), in_top.outcome_description):
+        assert outcome in view and "recovering" not in view
+    failure = json.loads(CliRunner().invoke(cli, ["status", str(paths.root), "--json"]).stdout)["last_failure"]
+    assert (failure["parked"], failure.get("stranded", False)) == (True, is_stranded)
+
+
+def test_stranded_replica_that_borrows_a_node_is_recovering_again():
+    history = parked(is_stranded=True).at(11, Kind.HOST_REPLACED, 1, bad="node2", spare="node3")
+    [incident] = Ledger(history.sorted()).incidents.all
+    assert incident.outcome_description == "recovering"
 
 
 def test_list_queries_once_and_works_without_a_response(tmp_path, slurm):

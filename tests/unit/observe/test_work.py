@@ -126,8 +126,9 @@ class Intervals(History):
         healed = {"phase": "healed", "source": "peer", "source_step": self.step}
         return self.at(self.t + 9, Kind.PHASE, replica, attempt=2, rank=0, **healed)
 
-    def requeue(self, step, replicas=2):
-        self.ended(self.t, 75)
+    def requeue(self, step, replicas=2, records_end=True):
+        if records_end:
+            self.ended(self.t, 75)
         self.t += 1000
         self.at(self.t, Kind.RUN_STARTED, **History(replicas, session="b").events[0].data)
         self.step = step
@@ -168,7 +169,7 @@ def test_a_dropped_interval_and_a_replica_that_never_returns():
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 def test_a_rollback_takes_work_back_and_the_counter_waits(replicas, tmp_path):
-    h = Intervals().train(40).requeue(30, replicas).train()
+    h = Intervals().train(40).requeue(30, replicas, records_end=False).train()
     assert h.work == batches(600 + 10 * replicas, 600 + 10 * replicas)
     assert h.report.goodput.lost == pytest.approx(200)
     [counter] = RunMetrics(write_run(tmp_path / "run", h.sorted())).read(T0)["slurm_ft_training_tokens_total"]
@@ -287,7 +288,7 @@ def test_replicas_that_fail_together_are_no_survivors():
 
 
 def test_the_advice_after_a_rollback_is_about_checkpoints():
-    [advice] = Intervals().train(20).kill().requeue(2).train(5).report.advice
+    [advice] = Intervals().train(20).kill().requeue(2, records_end=False).train(5).report.advice
     assert advice.endswith("save checkpoints more often")
 
 

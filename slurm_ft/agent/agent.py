@@ -49,7 +49,7 @@ from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.node.gpu_visibility import bus_ids
+from slurm_ft.node.gpu_visibility import bus_ids, with_overrides
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
@@ -153,7 +153,7 @@ class Agent:
         """Finds the GPUs, starts the Lighthouse's proxy, and creates the parts that depend on them."""
         gpus = await asyncio.to_thread(all_gpus)
         platform = gpus[0].platform if gpus else ""
-        self._gpus = bus_ids(os.environ, gpus, platform)
+        self._gpus = bus_ids(with_overrides(os.environ, self._spec.replica.environment, platform), gpus, platform)
         self._gpu_memory = GpuMemory(self._gpus, others_hold_some=self._others_hold_gpu_memory())
         self._cleanup = RestartCleanup(
             run_dir=self._paths.root,

@@ -29,7 +29,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import StagedEnvironment
 from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
-from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility
+from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility, with_overrides
 from slurm_ft.node.rank_command import HOOK_DIR, is_mesh_worker, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
@@ -197,16 +197,17 @@ class Planner:
         """Returns the CPUs of each local rank, and whether they follow the location of its GPU."""
         count = self.spec.replica.ranks_per_host
         allowed = os.sched_getaffinity(0)
-        devices = [visibility(os.environ, local_rank, self.platform).device for local_rank in range(count)]
+        masks = with_overrides(os.environ, self.spec.replica.environment, self.platform)
+        devices = [visibility(masks, local_rank, self.platform).device for local_rank in range(count)]
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
-        numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
+        numbers = gpu_numbers(step_mask(masks, self.platform), self.gpus, len(gpu_cpus))
         if not gpu_cpus or numbers is None:  # no setting applies to these GPUs, so ask the kernel
             gpu_cpus = [topology.local_cpus(bus) for bus in self.bus_ids]
             numbers = list(range(len(self.bus_ids)))
         cpus = rank_cpus(sorted(allowed), devices, gpu_cpus, numbers, topology.core_of)
-        if masks := parse_cpus(self.spec.host.rank_cpus):
+        if chosen := parse_cpus(self.spec.host.rank_cpus):
             for local_rank in range(len(cpus)):
-                usable = masks[local_rank % len(masks)] & allowed
+                usable = chosen[local_rank % len(chosen)] & allowed
                 if usable:  # a mask that lies outside the job step's CPUs is ignored
                     cpus[local_rank] = usable
         return cpus, bool(gpu_cpus)

@@ -11,10 +11,12 @@ import click
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import warn
+from slurm_ft.cli.gpu_masks import apply_gpu_masks
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.spec_options import make_spec, preset_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
+from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.submit.scripts.prologue import ScriptSurroundings
 
 INDEPENDENT_OPTIONS = frozenset(
@@ -30,8 +32,13 @@ def checked_spec(
 
     `given` are the options that the user has set. `nodes` and `environ` are the job's; a local run has no `nodes`.
     """
+    has_srun = detect_launcher(options["command"]) == "srun"
     apply_launch_options(options, nodes, given, environ)
-    spec = make_spec(options, options["cluster"], _ranks_per_node(options, environ))
+    gpus = apply_gpu_masks(options, nodes or 1, environ, has_srun)
+    ranks = options["ranks_per_node"]
+    if ranks is None:
+        ranks = gpus or 1
+    spec = make_spec(options, options["cluster"], ranks)
     check_launcher(spec.replica)
     if nodes is not None and nodes < spec.hosts:
         raise UsageError(
@@ -39,14 +46,6 @@ def checked_spec(
             "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
         )
     return spec
-
-
-def _ranks_per_node(options: Mapping[str, Any], environ: Mapping[str, str]) -> int:
-    """The default is one rank for each of the allocation's GPUs."""
-    if options["ranks_per_node"] is not None:
-        return int(options["ranks_per_node"])
-    gpus = environ.get("SLURM_GPUS_ON_NODE", "")
-    return max(1, int(gpus)) if gpus.isdigit() else 1
 
 
 def check_run_line(

@@ -104,6 +104,12 @@ def apply_visibility(environ: Mapping[str, str], visible: Visibility) -> dict[st
     return {name: value for name, value in environ.items() if name not in visible.unset} | shared_vni(environ)
 
 
+def with_overrides(environ: Mapping[str, str], overrides: Mapping[str, str], platform: str) -> dict[str, str]:
+    """Returns the environment whose masks a rank gets: the job step's without duplicates, and then those of --env."""
+    duplicates = duplicate_masks(environ, platform)
+    return {name: value for name, value in environ.items() if name not in duplicates} | dict(overrides)
+
+
 def shared_vni(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns SLINGSHOT_VNIS with the job-wide VNI first, so that replicas can reach each other.
 

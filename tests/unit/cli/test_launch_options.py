@@ -8,12 +8,12 @@ from click.testing import CliRunner
 
 from slurm_ft.agent.planner import Planner
 from slurm_ft.cli import cli
-from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.run import run_command
-from slurm_ft.cli.spec_options import make_spec
-from slurm_ft.cli.validation import _ranks_per_node
+from slurm_ft.cli.validation import checked_spec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.slurm.srun_command import would_serve_mpi
+from slurm_ft.node.gpu_visibility import bus_ids, with_overrides
+from slurm_ft.node.gpus import Gpu
 from slurm_ft.run_folder.paths import RunPaths
 
 
@@ -33,8 +33,7 @@ def spec_of(monkeypatch, tmp_path):
         for name, value in {"JOB_ID": 7, "JOB_NUM_NODES": 5, "NNODES": 5, "GPUS_ON_NODE": 4, **job}.items():
             monkeypatch.setenv(f"SLURM_{name}", str(value))
         with run_command.make_context("run", shlex.split(line)) as context:
-            apply_launch_options(context.params, 5)
-            return make_spec(context.params, "slurm", _ranks_per_node(context.params, os.environ))
+            return checked_spec(context.params, (), int(os.environ["SLURM_JOB_NUM_NODES"]), os.environ)
 
     return build
 
@@ -153,3 +152,42 @@ def test_option_of_torchrun_or_of_the_program_gets_a_hint(arguments, hint):
     result = CliRunner().invoke(cli, arguments.split())
     assert result.exit_code == 2
     assert hint in result.stderr
+
+
+ALL = "0,1,2,3"
+
+
+@pytest.mark.parametrize(
+    ("platform", "nodes", "masks", "line", "ranks", "passed_on"),
+    [
+        ("rocm", 5, {"HIP": "0,1", "ROCR": ALL, "CUDA": ALL}, "-- python a.py", 2, {"HIP": "0,1"}),
+        ("rocm", 5, {"CUDA": "3", "ROCR": ALL}, "-- python a.py", 1, {"CUDA": "3"}),
+        ("rocm", 5, {"HIP": "0,1", "ROCR": "0,1"}, "-- python a.py", 2, {"HIP": "0,1"}),
+        ("rocm", 5, {"HIP": "0,1"}, "--ranks-per-node 4 -- python a.py", 4, {"HIP": "0,1"}),
+        ("rocm", 1, {"ROCR": "4,5,6,7", "CUDA": "4,5,6,7"}, "-- python a.py", 4, {}),
+        ("cuda", 1, {"CUDA": "2,3"}, "-- python a.py", 2, {"CUDA": "2,3"}),
+        ("cuda", 1, {"CUDA": "2,3"}, "-- torchrun --nproc-per-node gpu a.py", 1, {"CUDA": "2,3"}),
+        ("cuda", 1, {"CUDA": "0"}, "-- srun -n 4 python a.py", 4, {}),
+        ("cuda", 1, {"CUDA": ALL, "HIP": ""}, "-- python a.py", 4, {}),
+        ("cuda", 5, {"CUDA": "2,3"}, "-- python a.py", 4, {}),
+        ("cuda", 5, {"CUDA": ALL}, "--env CUDA_VISIBLE_DEVICES=2,3 -- python a.py", 2, {"CUDA": "2,3"}),
+    ],
+)
+def test_the_users_gpu_mask_counts(spec_of, monkeypatch, capsys, platform, nodes, masks, line, ranks, passed_on):
+    monkeypatch.setattr("slurm_ft.cli.gpu_masks.all_gpus", lambda: [Gpu("0000:01:00.0", "GPU", 1, 0, platform)])
+    for name in ("HIP", "ROCR", "CUDA"):
+        monkeypatch.delenv(f"{name}_VISIBLE_DEVICES", raising=False)
+    for name, value in masks.items():
+        monkeypatch.setenv(f"{name}_VISIBLE_DEVICES", value)
+    replica = spec_of(line, JOB_NUM_NODES=nodes, NNODES=nodes).replica
+    assert replica.ranks_per_host == ranks
+    assert replica.environment == {f"{name}_VISIBLE_DEVICES": value for name, value in passed_on.items()}
+    is_replaced_by_slurm = nodes > 1 and masks.get("ROCR" if platform == "rocm" else "CUDA", ALL) != ALL
+    assert ("ignoring" in capsys.readouterr().err) == is_replaced_by_slurm
+
+
+def test_ranks_are_placed_by_the_gpus_of_their_mask():
+    gpus = [Gpu(f"bus{number}", "GPU", 1, 0, "rocm") for number in range(8)]
+    step = {"ROCR_VISIBLE_DEVICES": "4,5,6,7", "CUDA_VISIBLE_DEVICES": "4,5,6,7"}
+    for overrides in ({"CUDA_VISIBLE_DEVICES": "2,3"}, {"ROCR_VISIBLE_DEVICES": "6,7"}):
+        assert bus_ids(with_overrides(step, overrides, "rocm"), gpus, "rocm") == ["bus6", "bus7"]

@@ -22,6 +22,8 @@ from slurm_ft.util.processes import has_signal_handler, signal_main_thread
 
 PYSPY_TIMEOUT = 3.0
 """Seconds for py-spy to dump all ranks of a node, in parallel."""
+COMMAND_LINE = re.compile(r"^(Process \d+:) .*\n(?=Python v\d)", re.MULTILINE | re.DOTALL)
+"""py-spy's header. The command may have several lines, and secrets that do not belong in a readable log."""
 TAIL_BYTES = 1 << 18
 THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n((?:  .*\n)+)", re.MULTILINE)
 """A stack in faulthandler's output, in which the main thread is the last."""
@@ -148,15 +150,16 @@ async def _dump(program: str, pid: int, log: RankLog) -> None:
             "--pid",
             str(pid),
             stdin=asyncio.subprocess.DEVNULL,
-            stdout=log.fileno(),
-            stderr=log.fileno(),
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
         )
     except OSError:
         return
     try:
-        await process.wait()
+        output, _ = await process.communicate()
     except asyncio.CancelledError:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
         await process.wait()
         raise
+    log.add(COMMAND_LINE.sub(r"\1 py-spy\n", output.decode(errors="replace")).rstrip("\n"))

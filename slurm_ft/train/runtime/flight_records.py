@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from slurm_ft import env
 from slurm_ft.train.patches import flight_recorder
 from slurm_ft.train.runtime import frames, progress
+from slurm_ft.util import private
 from slurm_ft.util.debug_log import suppress_logged
 
 if TYPE_CHECKING:
@@ -179,7 +180,7 @@ def _write(dumps: Mapping[str, dict[str, Any]]) -> None:
             continue
         folder = attempt / "flight_records" / backend
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / f"rank_{os.environ['RANK']}").write_bytes(pickle.dumps(for_analyzer))
+        private.write(folder / f"rank_{os.environ['RANK']}", pickle.dumps(for_analyzer))
 
 
 def summarize(

@@ -37,6 +37,14 @@ def test_stacks_are_appended_to_each_log(tmp_path: Path, monkeypatch: pytest.Mon
     assert logs[12].read_text() == "stacks of 12 by dump\n"
 
 
+def test_the_command_line_stays_out_of_the_log(tmp_path, monkeypatch):
+    monkeypatch.setattr(stacks, "PYSPY_TIMEOUT", TIMEOUT)
+    stack = 'Python v3.13.0 (/usr/bin/python)\n\nThread 11 (idle): "MainThread"\n    main (train.py:3)\n'
+    (tmp_path / "output").write_text(f"Process 11: python -c 'main()\nkey = 1234' --api-key 5678\n{stack}")
+    asyncio.run(dump_stacks({11: tmp_path / "a.log"}, fake_pyspy(tmp_path, f"cat {tmp_path}/output")))
+    assert (tmp_path / "a.log").read_text() == f"Process 11: py-spy\n{stack}"
+
+
 def test_hung_or_missing_pyspy_is_tolerated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class StartedProcess(subprocess.Popen):
         """Holds the event loop, and with it the timeout, until the program has written its PID."""

@@ -45,7 +45,9 @@ def test_timeout_after_a_request_keeps_the_records_of_the_hang(entries, sent, tm
     entries[:] = [entry(6, backend="gloo", done=True), entry(7, backend="gloo", done=True)]  # the late rank has come
     flight_records.after_timeout()
     assert sent[-1] == (True, 6, False)
-    dump = pickle.loads((tmp_path / "replicas/0/attempt_1/flight_records/gloo/rank_0").read_bytes())
+    file = tmp_path / "replicas/0/attempt_1/flight_records/gloo/rank_0"
+    assert file.stat().st_mode & 0o777 == 0o600
+    dump = pickle.loads(file.read_bytes())
     assert [each["collective_seq_id"] for each in dump["entries"]] == [6]
 
 

@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
+SECOND_FAILURE = (
+    "a newer checkpoint has failed too, so both are probably sound. Resume with the program, the settings and the "
+    "libraries that wrote them"
+)
 
 
 class Store(NamedTuple):
@@ -191,8 +195,9 @@ class Recovery:
         self._discard(failed, str(error))
         older = store.candidates()
         self.chosen = newest(older)
-        # If an older checkpoint fails as well, the cause is not in the files.
-        if self.chosen is None or self._has_fallen_back:
+        if self._has_fallen_back:
+            self._refuse_checkpoints(str(error), SECOND_FAILURE)
+        if self.chosen is None:
             self._refuse_checkpoints(str(error), store.remedy)
         self._has_fallen_back = True
         if not store.can_reload:

@@ -24,6 +24,7 @@ from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
 from slurm_ft.train.recovery import stamp
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan import initial_load
@@ -168,7 +169,7 @@ class Checkpointer(CheckpointManagerBase):
         world = saved.get("world_size") or saved.get("dp_world_size") or ranks * trainer.replicas
         has_other_degree = any(key.startswith("positions_") for key in saved)
         if world % ranks or has_other_degree:
-            raise UsageError(
+            refusal.refuse(
                 f"the data position in {path} does not fit {ranks} data-parallel ranks per replica",
                 "keep the data-parallel degree, or restart the data with --checkpoint.exclude_from_loading dataloader",
             )

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import torch
 
-from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.stamp import Stamp
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.titan import saves
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.save_reader import OUTER_MOMENTUM, OpenedSave
@@ -65,7 +65,7 @@ def _load_position(trainer: TitanReplica, save: OpenedSave) -> None:
         if file.state.get("data_parallel", (rank, len(save.files))) == trainer.data_parallel:
             saves.restore_position(trainer, file.state["user"])
             return
-    raise UsageError(
+    refusal.refuse(
         f"the data position in {save.folder} does not fit {trainer.data_parallel[1]} data-parallel ranks per replica",
         "keep the data-parallel degree, or restart the data with --checkpoint.exclude_from_loading dataloader",
     )

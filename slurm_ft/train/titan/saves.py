@@ -27,6 +27,7 @@ from slurm_ft.train.patches.torch_internals import map_tensors, shard_offsets
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.write_progress import WatchedFile, watched
 from slurm_ft.train.runtime.guards.pickles import open_private
+from slurm_ft.train.runtime.refusal import refuse
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.verification import parameter_names
@@ -77,7 +78,7 @@ def stage(state: State) -> State:
 
 
 def restore(trainer: TitanReplica, state: State, folder: Path, excluded: list[str]) -> bool:
-    """Loads a state that `capture` returned. Raises UsageError if it belongs to another model.
+    """Loads a state that `capture` returned. Ends the replica if it belongs to another model.
 
     Returns whether DiLoCo's fragments were restored too. They start anew after a change of the mode or their number.
     """
@@ -85,7 +86,7 @@ def restore(trainer: TitanReplica, state: State, folder: Path, excluded: list[st
     own = trainer.state.state_dict()
     saved = user["titan"]
     if [*map(_shapes, saved["model"])] != [*map(_shapes, own["model"])]:
-        raise UsageError(
+        refuse(
             f"the checkpoint in {folder} belongs to another model or parallelism",
             "resume with the model and parallelism that wrote it, or start a new training in another --run-dir",
         )
@@ -93,7 +94,7 @@ def restore(trainer: TitanReplica, state: State, folder: Path, excluded: list[st
     if "optimizer" in excluded:
         saved["optimizers"] = own["optimizers"]
     elif _groups(saved) != _groups(own):
-        raise UsageError(
+        refuse(
             f"the checkpoint in {folder} has other optimizer parameter groups than the config",
             "restore the groups, or reset the optimizer with --checkpoint.exclude_from_loading optimizer",
         )
@@ -189,16 +190,27 @@ def is_complete(folder: Path, ranks: int) -> bool:
 
 
 def read(folder: Path, rank: int, ranks: int) -> State:
-    """Returns this rank's state. Raises UsageError if the file is damaged or the number of ranks differs."""
+    """Returns this rank's state. Ends the replica if the number of ranks differs.
+
+    Raises UsageError if the file is unreadable, which may be the fault of this node.
+    """
+    # A rank that the writer did not have learns their number from the first file.
+    if rank > 0 and not lookup.exists(refreshed(folder / f"rank-{rank}.pt")):
+        _read_file(folder, 0, ranks, device="meta")
+    return _read_file(folder, rank, ranks, device="cpu")
+
+
+def _read_file(folder: Path, rank: int, ranks: int, device: str) -> State:
+    path = folder / f"rank-{rank}.pt"
     try:
-        with open_private(folder / f"rank-{rank}.pt") as file:  # the data positions in it are pickles
-            state: State = torch.load(file, map_location="cpu", weights_only=True)
+        with open_private(path) as file:  # the data positions in it are pickles
+            state: State = torch.load(file, map_location=device, weights_only=True)
     except (FileNotFoundError, EOFError, RuntimeError) as failure:
-        hint = f"it needs the files of {ranks} ranks; move the directory away to resume from an older checkpoint"
-        raise UsageError(f"cannot read the checkpoint in {folder}: {failure}", hint) from None
+        hint = "if that file is lost or damaged, restore it from a backup, or move its folder away to use an older one"
+        raise UsageError(f"cannot read the checkpoint's file {path}: {failure}", hint) from None
     saved = state.pop("ranks")
     if saved != ranks:
-        raise UsageError(
+        refuse(
             f"the checkpoint in {folder} was written by {saved} ranks per replica, and this job has {ranks}",
             f"resume with {saved} ranks per replica; the number of replicas may change",
         )

@@ -34,7 +34,10 @@ def train(start_run, model):
         initial = ("--checkpoint.enable", "--checkpoint.initial_load_path", str(start)) if start else ()
         arguments = (save_at, config, "--steps", "3", *STREAMING, *initial, *options)
         codes = run.join(run.start(workers.titan, *arguments, replica=0, ranks=ranks))
-        assert codes == [2 if error else 0] * ranks and error in run.log(0), run.log(0)
+        code = 0
+        if error:
+            code = 93 if "does not fit" in error else 2
+        assert codes == [code] * ranks and error in run.log(0), run.log(0)
         return run
 
     return run_titan

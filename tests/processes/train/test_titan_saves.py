@@ -115,6 +115,11 @@ def test_full_disk_raises_oserror(in_fork: Any, tmp_path: Path) -> None:
     in_fork(titan_workers.write_to_a_full_disk, tmp_path)
 
 
+@pytest.mark.parametrize(("written", "rank", "ranks"), [(1, 0, 2), (1, 1, 2), (2, 0, 1)])
+def test_each_rank_names_another_number_of_ranks(in_fork, tmp_path, written, rank, ranks):
+    in_fork(titan_workers.read_with_other_ranks, tmp_path, written, rank, ranks)
+
+
 def final_writes(run: Run) -> list[Any]:
     """Leaves out the last state, which is reported ahead of the final model."""
     return [event for event in run.events(Kind.CHECKPOINT_ENDED) if event.data.get("final")]

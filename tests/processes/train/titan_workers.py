@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import narrow_llama
+import pytest
 import train_workers
 from train_workers import send
 
@@ -399,3 +400,18 @@ def refused(arguments, message):
 
     with pytest.raises(UsageError, match=message):
         _config("--config", "llama3_8b_tiny", *arguments.split(), replicas=3, ranks=2)
+
+
+def read_with_other_ranks(folder, written, rank, ranks):
+    import torch
+
+    from slurm_ft.train.titan import saves
+
+    def refuse(cause, hint):
+        raise SystemExit(cause)
+
+    saves.refuse = refuse
+    for writer in range(written):
+        saves.write(folder, writer, written, {"weight": torch.ones(2)})
+    with pytest.raises(SystemExit, match=f"written by {written} ranks per replica, and this job has {ranks}"):
+        saves.read(folder, rank, ranks)

@@ -151,7 +151,7 @@ def test_second_rejected_checkpoint_stops_the_run_and_a_resubmission_may_try_bot
     training = run.claim()
     with training.changing() as entry:
         entry.rejected = ["checkpoint-5"]
-    with pytest.raises(PeerRefused, match="step 3 is damaged"):
+    with pytest.raises(PeerRefused, match=r"step 3 is damaged.*both are probably sound"):
         run.resume(training, FakeStore(disk(1), disk(3), errors=damaged(disk(3))))
     run.restart(by_user=True)
     assert run.claim().entry.rejected == []

@@ -21,7 +21,7 @@ from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.slow_start import StartupWatch
 from slurm_ft.agent.worker_loop import WorkerLoopWatch
-from slurm_ft.agent.wrapped_trainings import WrappedTrainings
+from slurm_ft.agent.wrapped_trainings import WrappedPrograms, WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.node.rank_command import is_mesh_worker
@@ -58,6 +58,8 @@ class Attempt:
         self._ranks = ranks
         self._local_ranks: list[int] = []  # shared with `checkpoints` and `pauses`, so it is changed in place
         self._wrapped = WrappedTrainings()
+        self._programs = WrappedPrograms()
+        self._trains_unattached = False
         self.aggregator = ReportAggregator(number, link.report, link.outbox.add_commits, link.heartbeat_interval)
         self.protection = ProtectionReports(index == 0, link.request_heartbeat)
         self.pauses = Pauses(self._local_ranks, socket.broadcast)
@@ -139,6 +141,7 @@ class Attempt:
         """Routes a rank's packet (wire/rank_packets.py) to the part of the attempt that handles it."""
         self.pauses.observe(rank, packet)
         self._wrapped.observe(rank, packet)
+        self._programs.observe(rank, packet)
         kind = packet.get("type")
         match kind:
             # Checkpoints
@@ -241,7 +244,7 @@ class Attempt:
         Returns the exit to pass to `report_exit`. That is a failure if a wrapper has hidden the death of its training.
         """
         self._socket.drain(rank_exit.rank)
-        if rank_exit.code == 0 and self._wrapped.has_died(rank_exit.rank):
+        if rank_exit.code == 0 and self._has_died_behind_wrapper(rank_exit.rank):
             rank_exit = replace(rank_exit, code=EXIT_FAILED, hidden_by_wrapper=True)
         last_rank_succeeded = rank_exit.code == 0 and not self._ranks().numbers
         if last_rank_succeeded:
@@ -249,6 +252,18 @@ class Attempt:
             self.checkpoints.close()
         self.aggregator.flush(last=True)
         return rank_exit
+
+    def _has_died_behind_wrapper(self, rank: int) -> bool:
+        """Beside a training, other programs are helpers. So are those that the rank's own Python starts."""
+        if self._wrapped.has_begun(rank):
+            return self._wrapped.has_died(rank)
+        are_helpers = self._trains_unattached or rank in self._socket.unwrapped
+        return not are_helpers and self._programs.has_died(rank)
+
+    def on_unattached_training(self, reason: str) -> None:
+        """Handles the news that rank 0 trains without slurm-ft's hooks."""
+        self._trains_unattached = True
+        self.protection.on_unattached(reason)
 
     def report_dying_ranks(self) -> None:
         """Reports the ranks that have crashed but not exited, before a failed attempt is ended.

@@ -156,7 +156,7 @@ class AttemptStart:
             connections=lambda: self._node.socket.hellos,
             trains=lambda: self._node.socket.ever_trained or self._attempts.current.aggregator.trained,
             warn=partial(self._warn, WARNING_KEY),
-            on_training=self._attempt.protection.on_unattached,
+            on_training=self._attempt.on_unattached_training,
         )
         self._node.spawn(self._attachment.run())
 

@@ -105,6 +105,7 @@ class RankSocket:
         self.activity: dict[int, Activity] = {}  # the last answer of each connected process, by PID
         self.hellos = 0  # how many processes have introduced themselves so far
         self.ever_trained = False
+        self.unwrapped: set[int] = set()  # the ranks whose Python the agent or a launcher has started
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self._socket.bind("\0" + self.name[1:])
         self._socket.listen(128)
@@ -158,6 +159,8 @@ class RankSocket:
         if client not in clients:
             return
         client.is_attached = True
+        if packet.get("wrapped") is False:
+            self.unwrapped.add(client.rank)
         if packet.get("wrapped") or self.has_training(client.rank):
             return
         clients.remove(client)

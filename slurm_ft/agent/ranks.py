@@ -56,7 +56,7 @@ class Exit:
     @property
     def description(self) -> str:
         if self.hidden_by_wrapper:
-            return f"rank {self.rank} died during training, although its wrapper exited with code 0"
+            return f"rank {self.rank} died, although its wrapper exited with code 0"
         if self.wrapper_runs:
             return f"rank {self.rank} died behind its wrapper"
         name = self.signal_name

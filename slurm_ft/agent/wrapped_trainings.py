@@ -17,11 +17,13 @@ class WrappedTrainings:
 
     def __init__(self) -> None:
         self._running: dict[int, set[int]] = defaultdict(set)  # by rank, the `child` of each training
+        self._begun: set[int] = set()
         self._after_loop: set[int] = set()
 
     def observe(self, rank: int, packet: Packet) -> None:
         kind = packet.get("type")
         if kind == "wrapped_training" and packet.get("running"):
+            self._begun.add(rank)
             self._running[rank].add(packet.get("child", 0))
             self._after_loop.discard(rank)
         elif kind == "wrapped_training" and packet.get("child"):
@@ -33,6 +35,39 @@ class WrappedTrainings:
         elif kind == "progress" and packet.get("phase") == TRAIN:
             self._after_loop.discard(rank)
 
+    def has_begun(self, rank: int) -> bool:
+        return rank in self._begun
+
     def has_died(self, rank: int) -> bool:
         """Returns whether the training of a rank was cut short, given that its process has exited."""
         return bool(self._running[rank]) and rank not in self._after_loop
+
+
+class WrappedPrograms:
+    """Follows the Python programs of a wrapper in which nothing has trained yet.
+
+    The training is the last program that imports torch, so that one must succeed, whatever helpers follow it. Without
+    such a program, a crash counts only if no program succeeds: nothing tells a helper from the main program.
+    """
+
+    def __init__(self) -> None:
+        self._awaited: set[int] = set()  # the ranks whose last program with torch has not succeeded
+        self._crashed: set[int] = set()
+        self._succeeded: set[int] = set()
+
+    def observe(self, rank: int, packet: Packet) -> None:
+        if packet.get("type") != "wrapped_program":
+            return
+        has_succeeded = packet["state"] == "succeeded"
+        if has_succeeded:
+            self._succeeded.add(rank)
+        elif packet["state"] == "crashed":
+            self._crashed.add(rank)
+        if packet["uses_torch"] and has_succeeded:
+            self._awaited.discard(rank)
+        elif packet["uses_torch"]:
+            self._awaited.add(rank)
+
+    def has_died(self, rank: int) -> bool:
+        """Returns whether the program of a rank was cut short, given that its wrapper has exited."""
+        return rank in self._awaited or rank in self._crashed - self._succeeded

@@ -236,7 +236,7 @@ class TrainingTracker:
         """Handles the first optimizer step of an attempt, which is its first progress unless it uses torchft."""
         has_restored = self._restored.get(replica) == report["attempt"]
         if has_restored and not report.get("loaded"):
-            report = {**report, "loaded": None}  # it has resumed without torch.load
+            report = {**report, "loaded": None}  # slurm-ft has restored it, and has named the source
         self._check_independent(replica, report.get("world") or 1)
         self._check_resumed(replica, None, report.get("loaded"))
         if self._is_current(replica, report["attempt"]) and not self.uses_torchft(replica):

@@ -336,13 +336,12 @@ def _join_names(names: list[str]) -> str:
 def resume_source(stepped: Mapping[str, Any]) -> dict[str, Any]:
     """Returns event fields that say whether a restarted program loaded a checkpoint, and when that was written.
 
-    They come from its `stepped` message, and are empty if that does not say.
+    They come from its `stepped` message. A file that may be no checkpoint has no source, but its time bounds the loss.
     """
-    if not isinstance(stepped.get("loaded"), bool):
-        return {}
-    if stepped["loaded"]:
-        return {"source": "disk", "saved": stepped.get("saved")}
-    return {"source": "none"}
+    fields = {} if stepped.get("saved") is None else {"saved": stepped["saved"]}
+    if isinstance(stepped.get("loaded"), bool):
+        fields["source"] = "disk" if stepped["loaded"] else "none"
+    return fields
 
 
 def describe_separate(replicas: int, hosts: int) -> str:

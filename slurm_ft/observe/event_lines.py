@@ -16,7 +16,7 @@ from slurm_ft.core.state import Failure, Replica, with_node_names
 from slurm_ft.observe import story
 from slurm_ft.observe.event_context import EventContext
 from slurm_ft.observe.event_messages import EventMessages
-from slurm_ft.observe.event_text import describe_source
+from slurm_ft.observe.event_text import describe_start
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.routine_events import MilestoneFilter, is_initial_sync
@@ -44,7 +44,7 @@ class EventFormatter:
         self._context = EventContext()
         self._messages = EventMessages(self._context, verbose)
         self._milestones = MilestoneFilter(self._context)
-        self._sources: dict[int | None, str] = {}  # where each replica's current attempt has got its state
+        self._starts: dict[int | None, str] = {}  # where each replica's current attempt has got its state
         self._statement: list[str] = []  # the last statement of protection
 
     def resume(self, ledger: Ledger, t: float) -> None:
@@ -84,9 +84,9 @@ class EventFormatter:
         if event.kind is Kind.RUN_STARTED:
             self._statement = []
         elif event.kind is Kind.RANKS_STARTED:
-            self._sources.pop(event.replica, None)
+            self._starts.pop(event.replica, None)
         elif event.kind is Kind.PHASE and event.data.get("phase") in RESUMED and not is_initial_sync(event.data):
-            self._sources[event.replica] = describe_source(event.data)
+            self._starts[event.replica] = describe_start(event.data)
 
     def _choose_texts(self, event: Event, before: Replica | None) -> list[str | None]:
         """Chooses between the event's own message and its news about an incident. `before` is its replica before it."""
@@ -144,14 +144,14 @@ class EventFormatter:
 
     def _resumed(self, event: Event, replica: Replica) -> str | None:
         """Describes the first progress of an attempt, unless the replica has neither failed nor loaded a state."""
-        source = self._sources.get(replica.id)
-        if source is None and event.data.get("source"):
-            source = describe_source(event.data)
-        if not source and replica.failure is None:
+        start = self._starts.get(replica.id)
+        if start is None and event.data.get("source"):
+            start = describe_start(event.data)
+        if not start and replica.failure is None:
             return None
         self._milestones.on_resumed(replica.id)
 
-        news = f"training resumed from {source}" if source else "training again"
+        news = f"training {start}" if start else "training again"
         incident = self._context.incidents.latest.get(replica.id)
         if incident is None or incident.relaunched_attempt != replica.attempt:
             return news

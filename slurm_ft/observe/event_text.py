@@ -188,9 +188,18 @@ def describe_source(data: Data) -> str:
     return f"{name} ({unit} {step})"
 
 
+def describe_start(data: Data) -> str:
+    """Says how a training has begun, from the same fields. A start from step 0 is no resume."""
+    is_at_beginning = data.get("source") == "none" or data.get("source_step") == 0
+    verb = "started" if is_at_beginning else "resumed"
+    return f"{verb} from {describe_source(data)}"
+
+
 def _phase(data: Data) -> str | None:
     if data.get("phase") not in RESUMED:
         return None
+    if data["phase"] == "resumed":
+        return describe_start(data)
     return f"{data['phase']} from {describe_source(data)}"
 
 

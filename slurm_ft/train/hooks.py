@@ -29,7 +29,7 @@ from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use, sh
 from slurm_ft.train.runtime.monitors import protection, utilization, weights
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.stopping import holdings, nccl_errors
-from slurm_ft.train.runtime.stopping.wrapped_training import WrappedTraining
+from slurm_ft.train.runtime.stopping.wrapped_training import WrappedTraining, report_program
 from slurm_ft.train.world import wandb_runs
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
@@ -84,12 +84,14 @@ def _announce(channel: progress.Channel) -> None:
 
     channel.send("attached", wrapped=attachment.wrapped)
     channel.call_on_training(claim)
+    if attachment.wrapped:
+        report_program(channel)
 
 
 def _watch_training(channel: progress.Channel) -> None:
     """Reports optimizer steps, weight fingerprints, utilization and loaded checkpoints to the agent."""
     loads = LoadTracker()
-    checkpoint_guard.watch(on_resume=loads.record)
+    checkpoint_guard.watch(on_resume=loads.record_resume)
     observer.after_load.subscribe(loads.record)
     weights.WeightMonitor(channel.send, loads).watch()
     utilization.watch(channel.send)

@@ -38,6 +38,13 @@ class WrappedTraining(_Packet):
     child: int  # the sender's PID if it is a fork of the wrapper's process, and otherwise 0
 
 
+class WrappedProgram(_Packet):
+    """A Python program behind a wrapper script, which may never train, has reached a state."""
+
+    state: Literal["imported_torch", "crashed", "succeeded"]
+    uses_torch: bool
+
+
 class Crashed(_Packet):
     """The main thread has failed. The rank counts as failed if its process still exists after `grace` seconds."""
 
@@ -164,7 +171,7 @@ class Stepped(_Packet):
     """A rank's optimizer has started to step."""
 
     world: int | None  # size of the default process group
-    loaded: bool | None  # whether the program has called torch.load
+    loaded: bool | None  # whether the program has loaded a checkpoint of this run; None if that is unknown
     saved: float | None  # when the loaded file was written
 
 
@@ -429,6 +436,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["attached"], **fields: Unpack[Attached]) -> None: ...
     @overload
     def __call__(self, kind: Literal["wrapped_training"], **fields: Unpack[WrappedTraining]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["wrapped_program"], **fields: Unpack[WrappedProgram]) -> None: ...
     @overload
     def __call__(self, kind: Literal["crashed"], **fields: Unpack[Crashed]) -> None: ...
     @overload

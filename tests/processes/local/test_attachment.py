@@ -134,3 +134,32 @@ def test_wrapper_cannot_hide_a_failed_training(run, script, attempts):
     assert len(run.attempts(0)) == attempts
     failures = [event.data["what"] for event in run.events(Kind.RANK_FAILED)]
     assert ["although its wrapper exited with code 0" in what for what in failures] == [True] * (attempts - 1)
+
+
+EARLY = """
+import os, sys
+if sys.argv[1] == "torch":
+    import torch
+if os.environ["SLURM_FT_ATTEMPT"] == "1":
+    exec(sys.argv[2])
+"""
+KILL = "'os.kill(os.getpid(), 9)'"
+
+
+@pytest.mark.parametrize(
+    ("script", "attempts"),
+    [
+        (f"python early.py torch 0; python early.py torch {KILL}; python early.py plain 0", 2),
+        ("python early.py plain 1/0", 2),
+        ("python early.py torch 1/0; python early.py torch 0; python early.py plain 1/0", 1),
+        ("python train.py 0; python early.py torch 1/0", 1),
+        (f"python -c 'import torch; 1/0'; python early.py torch {KILL} & wait", 1),
+    ],
+    ids=["killed", "without torch", "helpers", "after a training", "test and background"],
+)
+def test_program_that_dies_before_its_first_update_has_not_finished(run, script, attempts):
+    (run.folder / "torch.py").write_text("")  # only the import counts
+    (run.folder / "early.py").write_text(EARLY)
+    (run.folder / "train.py").write_text(ENDS)
+    assert run.start(command=["bash", "-c", f"{script}; echo done"]).ended()[0] == 0
+    assert len(run.attempts(0)) == attempts

@@ -321,7 +321,12 @@ def test_no_warning_if_replicas_may_be_syncing(tmp_path: Path, replicas: int, wo
 
 @pytest.mark.parametrize(
     ("result", "source"),
-    [({"loaded": True, "saved": 5.0}, "disk"), ({"loaded": False, "saved": None}, "none"), ({}, None)],
+    [
+        ({"loaded": True, "saved": 5.0}, "disk"),
+        ({"loaded": None, "saved": 5.0}, None),
+        ({"loaded": False, "saved": None}, "none"),
+        ({}, None),
+    ],
 )
 def test_restarted_program_reports_its_resume_source(tmp_path: Path, result: dict[str, Any], source: str) -> None:
     controller = make_controller(tmp_path, 1)
@@ -334,6 +339,7 @@ def test_restarted_program_reports_its_resume_source(tmp_path: Path, result: dic
     controller.recorder.writer.close()
     event = next(event for event in read(controller.paths.events) if event.kind is Kind.PROGRESSED)
     assert event.data.get("source") == source
+    assert event.data.get("saved") == result.get("saved")
 
 
 def test_first_attempt_has_no_resume_source(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
+from slurm_ft.observe.event_text import describe_start
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.event_text import describe_save, describe_source
@@ -152,3 +153,15 @@ def test_final_checkpoint_names_no_other_path_than_the_model(model, where):
 def test_save_on_a_signal_is_not_called_missing():
     line = describe_save({"complete": False, "unconfirmed": True, "why": "the ranks received --save-signal"})
     assert line.startswith("slurm-ft cannot tell whether the program has saved")
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        ({"source": "none"}, "started from scratch: no checkpoint was loaded"),
+        ({"source": "peer", "source_step": 0}, "started from a peer (sync step 0)"),
+        ({"source": "disk", "source_step": 1}, "resumed from disk (training step 1)"),
+    ],
+)
+def test_start_from_step_0_is_no_resume(data, text):
+    assert describe_start(data) == text

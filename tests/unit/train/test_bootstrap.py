@@ -315,7 +315,7 @@ def test_a_report_may_leave_out_the_step(folder: Path) -> None:
     assert [(packet["loss"], packet["tokens"]) for packet in packets[1:]] == [(1.5, None), (None, 8)]
 
 
-def test_the_first_steps_of_an_optimizer_tell_whether_a_checkpoint_was_loaded(folder: Path) -> None:
+def test_loading_a_file_that_is_no_checkpoint_of_the_run_proves_no_resume(folder: Path) -> None:
     torch.save({"weight": torch.ones(2)}, folder / "state.pt")
     code = """
         import torch
@@ -328,7 +328,7 @@ def test_the_first_steps_of_an_optimizer_tell_whether_a_checkpoint_was_loaded(fo
     packets, out = observed(folder, code, rank=0, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
     stepped = [packet for packet in packets if packet["type"] == "stepped"]
     assert [(packet["loaded"], packet["saved"]) for packet in stepped] == [
-        (True, (folder / "state.pt").stat().st_mtime)
+        (None, (folder / "state.pt").stat().st_mtime)
     ], out
 
 

@@ -19,8 +19,10 @@ TRACEBACK_GRACE = 0.2
 succeeded: Publisher[Callable[[], None]] = Publisher()
 training_succeeded: Publisher[Callable[[], None]] = Publisher()
 """The end of `as_rank` in a training mesh, whose process lives on."""
+failed: Publisher[Callable[[], None]] = Publisher()
+"""An error has ended the main thread of this process, which may be only a wrapper's helper."""
 crashed: Publisher[Callable[[], None]] = Publisher()
-"""Its subscribers start just-in-time checkpoints."""
+"""The same, if that is the rank's failure. Its subscribers start just-in-time checkpoints."""
 _errors: list[BaseException] = []
 """Python frees a SystemExit before it waits for threads. An adapter's state lives only as long as its cause does."""
 
@@ -37,6 +39,7 @@ def report_crash(error: BaseException) -> None:
         return
     _errors.append(error)
     attachment.remove_stale_error_file()
+    failed.emit()
     channel = progress.channel()
     if channel is not None and attachment.can_fail_rank():
         flight_records.after_error(error)

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 import mmap
 import os
+import signal
+import sys
 from collections.abc import Callable
+from typing import Literal
 
 from slurm_ft.train.patches import exits
+from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import ending
 
@@ -54,6 +58,26 @@ class WrappedTraining:
     def _report_success(self) -> None:
         self._channel.send("wrapped_training", running=False, child=self._child)
         self._channel.flush()
+
+
+def report_program(channel: progress.Channel) -> None:
+    """Reports how this process behind a wrapper ends, in case that is before its first update."""
+    pid = os.getpid()
+
+    def report(state: Literal["imported_torch", "crashed", "succeeded"]) -> None:
+        if os.getpid() == pid:
+            channel.send("wrapped_program", state=state, uses_torch="torch" in sys.modules)
+            channel.flush()
+
+    _on_success(lambda: report("succeeded"))
+    is_inline = sys.argv[1:2] == ["-c"]  # scripts use these as tests, which may well fail
+    if is_inline:
+        return
+    ending.failed.subscribe(lambda: report("crashed"))
+    # A shell starts `server &` with SIGINT ignored. The script may end it with a signal, which is no failure.
+    is_in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
+    if not is_in_background:
+        after_import("torch", lambda _: report("imported_torch"))
 
 
 def _on_success(callback: Callable[[], None]) -> None:

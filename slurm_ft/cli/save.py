@@ -22,9 +22,9 @@ from slurm_ft.run_folder.event_log import Follower
 def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
     """Request a checkpoint and wait until it is written.
 
-    The program must use Trainer, Lightning or slurm_ft.train.on_save, be `titan`, or handle the run's --save-signal.
-    Exits with code 1 if no complete checkpoint was saved. Anyone with write access to the run folder can also
-    `touch save` there.
+    The program must be `titan`, use Trainer, Lightning, optimizer.steps or slurm_ft.train.on_save, or handle the run's
+    --save-signal. Exits with code 1 if no complete checkpoint was saved. Anyone with write access to the run folder can
+    also `touch save` there.
     """
     paths = runs.find(run, runs_folder)
     if dry_run:

@@ -91,10 +91,10 @@ spec_options = common.options(
                  show_default=True, help="What to do when the replicas' weights diverge."),
     click.option("--save-every", metavar="INTERVAL",
                  help="Write a checkpoint at this interval: a duration (30m), training steps (500), or off.  "
-                      "[default: 30m for titan, or what the script passes to on_save]"),
+                      "[default: 30m for titan and optimizer.steps, or what the script passes to on_save]"),
     click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
                  help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
-                      "[default: 2 for titan, or what the script passes to on_save, else all]"),
+                      "[default: 2 for titan and optimizer.steps, or what the script passes to on_save, else all]"),
     click.option("--save-within", type=POSITIVE_DURATION,
                  help="Fixed time for the checkpoint before a stop or the time limit. The default is extended while "
                       "the ranks make progress."

@@ -107,7 +107,7 @@ class Cluster:
         settings = config.load()
         spec = self._with_settings(spec, settings)
         check_launcher(spec.replica)
-        check_titan(spec.replica, spec.replicas, "\n".join(self._setup))
+        check_titan(spec.replica, spec.replicas, "\n".join(self._setup), run_dir=run_dir)
         folder = None if run_dir is None else str(run_dir)
         announce(spec, self._runs, folder)
         since = log_size(RunPaths(folder).events) if folder and naming.is_fixed(folder) else 0

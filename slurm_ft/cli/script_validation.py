@@ -88,7 +88,12 @@ def _has_these_packages(script: Script, command: shell.Command, variables: Seque
 
 
 def check_titan_command(
-    script: Script, program: Sequence[str], script_args: Sequence[str], ranks: int, given: Mapping[str, Any]
+    script: Script,
+    program: Sequence[str],
+    script_args: Sequence[str],
+    ranks: int,
+    given: Mapping[str, Any],
+    run_dir: str | None,
 ) -> None:
     """Checks a script's `titan` command, unless the shell computes a part of it. Raises UsageError."""
     argv: list[str] = []
@@ -98,7 +103,8 @@ def check_titan_command(
     if not nodes or "image" in given:
         return
     if all(shlex.quote(arg) == arg for arg in argv):
-        check_titan(ReplicaSpec(tuple(argv), nodes, ranks), given.get("replicas") or 1, script.text, script.options)
+        replica = ReplicaSpec(tuple(argv), nodes, ranks)
+        check_titan(replica, given.get("replicas") or 1, script.text, script.options, run_dir)
 
 
 def check_resume(script: Script, run_dir: str, program: tuple[str, ...], force: bool) -> None:

@@ -96,11 +96,11 @@ def build_submission(script: Script, options: dict[str, Any]) -> ScriptJob:
     job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
     warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(job_script)
     warnings += check_first_run(job_script, given, may_refuse=not options["dry_run"])
-    if first_run.program and ranks:
-        check_titan_command(script, first_run.program, script_args, ranks, given)
 
     name = given.get("name") or folder_name(script.name)
     run_dir = _plain_run_dir(job_script, given, options, name)
+    if first_run.program and ranks:
+        check_titan_command(script, first_run.program, script_args, ranks, given, run_dir)
     queued = _queue_folder(run_dir, given, options["runs"], name)
     array_warning = arrays.check(job_options, run_dir or given.get("run_dir") or queued, options["chain"])
     warn(*warnings, launch_warning, array_warning)

@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.core.spec import ReplicaSpec
@@ -47,13 +48,17 @@ def _uses_these_packages(replica: ReplicaSpec, sbatch_options: Mapping[str, str]
 
 
 def check_titan(
-    replica: ReplicaSpec, replicas: int, shell: str = "", sbatch_options: Mapping[str, str] | None = None
+    replica: ReplicaSpec,
+    replicas: int,
+    shell: str = "",
+    sbatch_options: Mapping[str, str] | None = None,
+    run_dir: str | Path | None = None,
 ) -> None:
     """Raises UsageError if `titan` would refuse its options or its config on these replicas.
 
     A config that cannot be built here only causes a warning: it may need the job's environment or a GPU. So does
     missing data, if the job's `shell` commands may provide it. A torchtitan that is newer than the supported ones gets
-    a warning, and is refused only if the check fails because of it.
+    a warning, and is refused only if the check fails because of it. A run in `run_dir` keeps its choice of data.
     """
     if replica.command[:1] != ("titan",):
         return
@@ -69,7 +74,7 @@ def check_titan(
     if not needs_check and not newer:
         return
     try:
-        result = _run_check(replica, replicas)
+        result = _run_check(replica, replicas, run_dir)
     except subprocess.TimeoutExpired:
         print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
         return
@@ -101,12 +106,14 @@ def _check_options(replica: ReplicaSpec, shell: str) -> bool:
         return False
 
 
-def _run_check(replica: ReplicaSpec, replicas: int) -> subprocess.CompletedProcess[str]:
+def _run_check(replica: ReplicaSpec, replicas: int, run_dir: str | Path | None) -> subprocess.CompletedProcess[str]:
     """Runs `titan --check` as the first rank of the first replica. Raises TimeoutExpired."""
     rank = {
         "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",
         env.REPLICA_GROUP_ID: "0", env.NUM_REPLICA_GROUPS: str(replicas), env.REPLICA: "0", env.ATTEMPT: "1",
     }  # fmt: skip
+    if run_dir and os.path.isdir(run_dir):
+        rank[env.RUN] = os.path.abspath(run_dir)
     return subprocess.run(
         expand_titan(("titan", "--check", *replica.command[1:]), sys.executable),
         env={**os.environ, **rank, **replica.environment},

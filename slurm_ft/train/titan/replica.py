@@ -31,6 +31,7 @@ from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import CommittedLoader, MicroBatchLoader, ReplicaLoader, Source
+from slurm_ft.train.titan.own_data.earlier.runs import mark_if_new
 from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.state import TitanState, create_optimizer_state
 from slurm_ft.train.titan.sync import SyncManager
@@ -78,11 +79,14 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
         own = self.loader
         if not isinstance(own, FileLoader.Config):
             return {_stored_name(own): own}
-        loaders = {"FileLoader()": own}
+        current = {"FileLoader(2)": replace(own, is_earlier=False)}
+        unlimited = replace(own, is_earlier=True)
+        earlier = {"FileLoader()": unlimited}
         if upstream.LIMITS_DOCUMENTS:
             # Release 0.4.0 always kept the config's limit. Positions count batches, so fuller ones would skip data.
-            limited = replace(own, max_num_documents=own.replaced.max_num_documents)  # type: ignore[call-arg]
-            loaders = {"FileLoader(packed)": own, "FileLoader()": limited}
+            limited = replace(unlimited, max_num_documents=own.replaced.max_num_documents)  # type: ignore[call-arg]
+            earlier = {"FileLoader(packed)": unlimited, "FileLoader()": limited}
+        loaders = earlier | current if own.is_earlier else current | earlier
         return loaders | {_stored_name(own.replaced): own.replaced}
 
 
@@ -111,6 +115,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
 
     def __init__(self, config: Any) -> None:
         self.info = RankInfo.from_environ()
+        mark_if_new(self.info)
         self.sync: Any = None
         self.committed_step = 0
         self.step_offset = 0

@@ -25,8 +25,9 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import config as titan_config
 from slurm_ft.train.titan.cli import prepare_environment
-from slurm_ft.train.titan.own_data import files, loader, records
+from slurm_ft.train.titan.own_data import files, loader, records, splits
 from slurm_ft.train.titan.own_data.blocks import Block
+from slurm_ft.train.titan.own_data.earlier import runs
 from slurm_ft.train.titan.replica import _ReplicaData
 
 TEXTS = [f"document {number} é" + " word" * (number % 13) for number in range(600)]
@@ -82,11 +83,11 @@ def trained(batches):
     return "".join(chr(token) for *_, labels in take(batches) for token in labels if token >= 0)
 
 
-def configure(name, path, *arguments):
+def configure(name, path, *arguments, run=None):
     prepare_environment()
     arguments = ["--config", name, "--dataset-path", str(path), *arguments]
     options = titan.command.make_context("titan", arguments).params
-    return titan_config.build(options, options["rest"], RankInfo())
+    return titan_config.build(options, options["rest"], RankInfo(run=run))
 
 
 def each_document_once(path):
@@ -154,11 +155,73 @@ def earlier_positions_resume(_, name):
     assert take(resumed, 5) == take(earlier, 5)
 
 
-def folder_layout(folder, train, others):
-    for name in train + others:
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_bytes(b"{}" if name.endswith(".json") else jsonl(["a"]))
-    assert sorted(file.name for file in files.find(folder, "text").train) == train
+def fill(folder, names):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(b"{}" if name.endswith(".json") else jsonl([name]))
+
+
+def folder_layouts(folder, layouts):
+    for number, (train, validation, others) in enumerate(layouts):
+        fill(folder / str(number), train + validation + others)
+        found = splits.find(folder / str(number))
+        assert [file.name for file in found.train] == train
+        assert [file.name for file in found.validation] == validation
+    assert "blood-test.txt" in notices._warnings["held_out_names"]
+
+
+def folders_in_doubt(folder, layouts):
+    for number, (names, message) in enumerate(layouts):
+        corpus = folder / str(number)
+        fill(corpus, names)
+        with pytest.raises(UsageError, match=message) as refusal:
+            splits.find(corpus)
+        if "subfolder `train`" in refusal.value.hint:  # the cure must work
+            fill(corpus / "cured" / "train", names)
+            assert len(splits.find(corpus / "cured").train) == len(names)
+
+
+def card_selects_the_files(folder):
+    fill(folder, ["a.jsonl", "more/b.md", "LICENSE"])
+    (folder / "README.md").write_text("---\nconfigs:\n- {config_name: a, data_files: '**'}\n---\n")
+    assert [file.name for file in splits.find(folder).train] == ["a.jsonl", "more/b.md"]
+
+
+def earlier_corpus(folder):
+    """Writes files that 0.6.0 has chosen and read in another way, and returns the texts that it has trained."""
+    fill(folder, ["cooking.jsonl", "notes.md", "stats.json", "dog-training.jsonl"])
+    (folder / "train-a.csv").write_text('id,text\n1,a\n2,None\n3,"Yes" she said\n4,b\n')
+    (folder / "train-b.csv").write_text("text\n1,000 people\n2,500 tickets\n")
+    return "dog-training.jsonl$a$b$000 people$500 tickets$"
+
+
+def earlier_checkpoint_keeps_its_data(folder):
+    expected = earlier_corpus(folder)
+    config = loader.FileLoader.Config(dataset_path=str(folder), seed=None, infinite=False)
+    config.replaced = configure("llama3_8b_tiny", ASSETS).dataloader.replaced
+    data = _ReplicaData(loader=config, replica=0, replicas=1, constant_batch=False)
+    resumed = data.build(dp_rank=0, dp_world_size=1, tokenizer=Letters(), **SHAPE)
+    name = "FileLoader(packed)" if upstream.LIMITS_DOCUMENTS else "FileLoader()"
+    resumed.load_state_dict(resumed.state_dict() | {"name": name})
+    assert trained(resumed) == expected
+    assert resumed.state_dict()["name"] == name
+
+
+def only_an_earlier_run_keeps_its_files(folder):
+    corpus = folder / "corpus"
+    fill(corpus, ["cooking.jsonl", "notes.md", "train.jsonl"])
+    runs.mark_if_new(RankInfo(run=folder / "new"))
+    for run in (folder / "new", folder / "old"):
+        (run / "titan" / "saves" / "step-1").mkdir(parents=True)
+        runs.mark_if_new(RankInfo(run=run))
+    config = configure("llama3_8b_tiny", corpus, run=folder / "old").dataloader
+    assert [file.name for file in config.data_files()] == ["train.jsonl"]
+    assert "cooking.jsonl, notes.md" in notices._warnings["unused_files"]
+    (corpus / "train.jsonl").write_text('{"question": "why", "answer": "because #### 1"}\n')
+    assert "cooking" not in repr(configure("sft_debugmodel", corpus, run=folder / "old").dataloader)
+    for name in ("llama3_8b_tiny", "sft_debugmodel"):
+        with pytest.raises(UsageError, match=r"cooking\.jsonl, notes\.md"):
+            configure(name, corpus, run=folder / "new")
 
 
 def validates_on_own_files(folder):
@@ -188,7 +251,7 @@ def bad_record(path, line, message):
 
 def texts_of(path, on_bad=pytest.fail, column="text"):
     prepare_environment()
-    blocks = [Block(file, file.size) for file in files.find(path, column).train]
+    blocks = [Block(file, file.size) for file in splits.find(path).train]
     return [piece.text for block in blocks for piece in records.read(block, column, None, on_bad)]
 
 
@@ -198,7 +261,6 @@ def upper_case_suffixes(folder):
         "b.Tsv.GZ": gzip.compress(b"id\ttext\n1\tb\n"),
         "c.JSON": b'[{"text": "c"}]',
         "e.JSONL": jsonl(["e"]),
-        "INDEX.CSV": b"id\n1\n",
     }
     for name, content in contents.items():
         (folder / name).write_bytes(content)
@@ -218,36 +280,34 @@ def valid_tables(folder):
     (folder / "one.csv").write_text('a;b\n5" disk;c\n')
     assert texts_of(folder / "one.csv", column="a;b") == ['5" disk;c']
     (folder / "chat.csv").write_text("question;answer\nwhy;because #### 1\n")
-    assert "'sep': ';'" in repr(configure("sft_debugmodel", folder / "chat.csv").dataloader)
-    (folder / "raw.tsv").write_text('text\n"Yes" she said\n')
-    (folder / "README.md").write_text("---\nconfigs:\n- {config_name: a, data_files: raw.tsv, quoting: 3}\n---\n")
-    assert texts_of(folder) == ['"Yes" she said']
+    chat = repr(configure("sft_debugmodel", folder / "chat.csv").dataloader)
+    assert "'sep': ';'" in chat
+    assert "'na_filter': False" in chat
+
+
+def every_field_is_a_text(folder):
+    texts = ["None", "NA", "N/A", "null", "nan", "007", "1.50", "true"]
+    content = "\n".join(["text", *texts])
+    (folder / "a.csv").write_text(content)
+    with zipfile.ZipFile(folder / "a.zip", "w") as archive:
+        archive.writestr("README.md", "about")
+        archive.writestr("data/a.csv", content)
+    assert texts_of(folder / "a.csv") == texts_of(folder / "a.zip") == texts
 
 
 def ordinary_tables(folder):
     tables = {
-        "r.tsv": '"id"\t"text"\n"1"\t7\t"a"\n"2"\t8\t"b"\n',
-        "r_names.csv": '"text"\n"Mazda RX4","a"\n"Valiant","b"\n',
-        "r_unquoted.tsv": "title\ttext\n1\tA title\ta\n2\tA title\tb\n",
-        "pandas.csv": "id,text\n5,7,a\n0,8,b\n",
-        "pandas_dates.csv": "text\n2024-01-01,a\n2024-01-02 10:00:00,b\n",
-        "pandas_one_column.csv": "text\n0,a\n1,\n2,b\n",
-        "pandas_named_rows.csv": 'title,text\nx,"Yes, we can",a\ny,No,b\n',
-        "pandas_named_ids.tsv": "id\ttext\n0\tdoc-1\ta\n1\tdoc-2\tb\n",
-        "unused_quote.tsv": 'title\ttext\n"Heroes" (album)\ta\nLow\tb\n',
-        "unused_quote.csv": 'text,title\na,"Heroes, Villains" (song)\nb,Low\n',
-        "space.csv": 'title,text\n"Low" ,a\n"Heroes" ,b\n',
-        "empty.csv": 'id,text\n1,a\n2,\n,\n\n3,""\n4,N/A\n5,None\n6,b\n',
-        "empty_chunk.csv": "id,text\n" + "0,\n" * 10_000 + "1,a\n2,b\n",
-        "case.csv": "ID;Text\n1;a\n2;b\n",
+        "r.csv": '"","text"\n"Mazda RX4","a"\n"Valiant","b"\n',
+        "pandas.csv": ",id,text\n5,7,a\n0,8,b\n",
+        "empty.csv": '\nid,text\n1,a\n2,\n,\n\n3,""\n6,b\n',
+        "case.csv": "\ufeffText;ID\na;1\nb;2\n",
+        "tabs.csv": "id\ttext\n1,5\ta\n2\tb\n",
         "spaces.tsv": "id\t text \n1\ta\n2\tb\n",
         "exact.csv": "Text,text\nx,a\ny,b\n",
     }
     for name, content in tables.items():
         (folder / name).write_text(content)
         assert texts_of(folder / name) == ["a", "b"], name
-    (folder / "text_space.csv").write_text('id,text\n1,"a,\nb" \n')
-    assert texts_of(folder / "text_space.csv") == ["a,\nb "]
     parquet.write_table(pyarrow.table({"text": ["a", None, "b"]}), folder / "null.parquet")
     assert trained(build(folder / "null.parquet", seed=None)) == "a$b$"
 
@@ -259,41 +319,32 @@ def empty_cells_keep_their_place(folder):
 
 
 def misread_tables(folder):
-    either = "the rows have either names or an extra separator"
     tables = {
-        "text\nHello, world\n": either,
-        "text\nHello,world\nBye,all\n": either,
-        "id,text\n1,Hello,world\n2,Hello,all\n": either,
-        "year,text\n1999,Hello, world\n2000,Bye, all\n": either,
-        "year,text\n1999,a,\n2000,b,\n": either,
-        "text\n1,000 people\nNobody\n": "line 2: the row has 2 fields, but the header has 1",
-        "id,text\n1,Hello\nworld\n": "row 2: the row has 1 field, .* unquoted line break",
-        'title,text\n"Heroes,the "best" one\n': "row 1: a field starts with a quote",
-        'title,text\n"Heroes,a\nThe "best",b\n': "row 1: a field starts with a quote",
-        'id,text\n1,"Yes" she said\n': "row 1: a field starts with a quote",
-        "id\ttext\n1\ta, b\n": "is separated by",
+        "text\n1,000 people\n2,500 tickets\n": "row 1: the number of fields is 2 in line 2, but 1 in the header",
+        '"text"\n"1","a"\n': "fields is 2 in line 2",
+        "id,text\n1,Hello\nworld\n": "row 2: the number of fields is 1 in line 3",
+        "text,id\nHello\nworld,1\n": "fields is 1 in line 2",
+        'id,text\n1,"Yes" she said\n': "row 1: in line 2, a field starts with a quote",
+        'title,text\n"Heroes,a\nThe "best",b\n': "line 2: a field starts with a quote",
+        'text\na\n"never closed\nb\n': "line 3: a field starts with a quote",
         "Text,TEXT\na,b\n": "there is no column 'text'",
         "id,text\n1,\n": "no text",
     }
     for number, (content, message) in enumerate(tables.items()):
         path = folder / f"{number}.csv"
         path.write_text(content)
-        with pytest.raises(UsageError, match=message) as refusal:
+        with pytest.raises(UsageError, match=message):
             configure("llama3_8b_tiny", path)
-        assert ("row.names=FALSE" in refusal.value.hint) == (message == either)
 
 
 def invalid_tables(folder):
-    for good in (0, 1, 10_000):  # pandas does not check the first row of a chunk
-        path = folder / f"{good}.csv"
-        path.write_text("id,text\n" + "1,a\n" * good + "2,Hello, world\n")
-        with pytest.raises(UsageError, match=f"line {good + 2}: the row has 3 fields, but the header has 2"):
-            texts_of(path)
-    path = folder / "quotes.tsv"
-    path.write_text('id\ttext\n1\tfirst\n \n2\t"opens\n3\tsays "hi" twice\n4\tlast\n')
-    with pytest.raises(UsageError, match=r"row 2: a field starts with a quote.*line 4"):
+    path = folder / "a.csv"
+    path.write_bytes(b'id,text\n1,first\n2,"Yes" she said\n3,Hello, world\n4,caf\xe9\n5,last\n')
+    with pytest.raises(UsageError, match="row 2: in line 3"):
         configure("llama3_8b_tiny", path)
-    assert texts_of(path, on_bad=print) == ["first", "last"]
+    skipped = []
+    assert texts_of(path, on_bad=skipped.append) == ["first", "last"]
+    assert len(skipped) == 3
 
 
 def overlong_records(folder):
@@ -306,7 +357,7 @@ def overlong_records(folder):
     for name, content in contents.items():
         (folder / name).write_bytes(content)
         tracemalloc.start()
-        with pytest.raises(UsageError, match="line 2: the record is longer than 1,000 characters"):
+        with pytest.raises(UsageError, match=r"line 2: .*(longer than 1,000 characters|limit \(1000\))"):
             texts_of(folder / name)
         assert tracemalloc.get_traced_memory()[1] < len(content)
         tracemalloc.stop()

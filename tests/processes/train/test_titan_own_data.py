@@ -49,18 +49,53 @@ def test_positions_of_the_replaced_loader_resume(check, config):
     check("earlier_positions_resume", "", config)
 
 
-@pytest.mark.parametrize(
-    ("train", "others"),
-    [
-        (["a.jsonl", "more/b.txt"], ["README.md", "LICENSE.txt", "stats.json", "val.jsonl", ".cache/c.txt"]),
-        (["data/train-0.jsonl", "train/a.jsonl"], ["all.jsonl", "test/a.jsonl"]),
-        (["emma.txt", "night-train.txt", "ulysses.txt"], ["run/run.json", "run/events.jsonl"]),
-        (["test.txt"], []),
-        (["A.JSON", "b.jsonl"], ["stats.json"]),
-    ],
-)
-def test_training_files_of_a_folder(check, train, others):
-    check("folder_layout", "", train, others)
+LAYOUTS = [  # what is trained, what validates, and the rest
+    (["a.jsonl", "more/b.txt"], ["val-0.jsonl"], ["README.md", "LICENSE", "README_zh.md", ".cache/c.txt"]),
+    (["blood-test.txt", "cooking.jsonl", "dog-training.jsonl", "license-plates.jsonl"], [], []),
+    (["article.md", "notes.txt"], [], ["run/run.json", "run/events.jsonl"]),
+    (["train/test-drive.txt", "train_more/a.jsonl"], ["val_data/a.jsonl"], ["test/train.jsonl", "test/a.png"]),
+    (
+        ["data/train-00000-of-00002.parquet", "data/train-00001-of-00002.parquet"],
+        ["data/validation-00000-of-00001.parquet"],
+        ["README.md", "dataset_info.json", ".gitattributes", "data/test-00000-of-00001-9f3a.parquet"],
+    ),
+    (["en/c4-train.00000-of-01024.json.gz"], ["en/c4-validation.00000-of-00008.json.gz"], []),
+    (["wiki.train.txt"], ["wiki.valid.txt"], ["wiki.test.txt"]),
+    (["test.txt"], [], []),
+]
+IN_DOUBT = [
+    (["train-0.jsonl", "more.jsonl", "val.jsonl"], r"train-0\.jsonl is named for a split, unlike more\.jsonl\n"),
+    (["emma.txt", "test-drive.txt"], r"test-drive\.txt is named for a split, unlike emma\.txt\n"),
+    (["training-tips/a.txt", *(f"{number}.txt" for number in range(7))], r"4\.txt and 2 more\n"),
+    (["a.txt", "b.pdf", "c"], r"the format of b\.pdf, c is unknown"),
+]
+
+
+def test_training_files_of_a_folder(check):
+    check("folder_layouts", "", LAYOUTS)
+
+
+def test_files_in_doubt_are_named(check):
+    check("folders_in_doubt", "", IN_DOUBT)
+
+
+def test_header_of_a_readme_selects_the_files(check):
+    check("card_selects_the_files")
+
+
+def test_checkpoint_of_an_earlier_release_keeps_its_files_and_rows(check):
+    check("earlier_checkpoint_keeps_its_data")
+
+
+def test_only_a_run_of_an_earlier_release_is_spared_the_refusal(check):
+    check("only_an_earlier_run_keeps_its_files")
+
+
+def test_submission_checks_the_data_as_its_run_reads_it(tmp_path, capsys):
+    (tmp_path / "run" / "titan" / "saves" / "step-1").mkdir(parents=True)
+    (tmp_path / "a.csv").write_text("text\n0,a\n1,b\n")
+    check_titan(ReplicaSpec(("titan", "--dataset-path", str(tmp_path / "a.csv"))), 1, run_dir=tmp_path / "run")
+    assert "takes for a row name" in capsys.readouterr().err
 
 
 def test_validation_files_replace_c4(check):
@@ -87,6 +122,10 @@ def test_upper_case_suffixes(check):
 
 def test_valid_tables_keep_their_texts(check):
     check("valid_tables")
+
+
+def test_none_and_numbers_are_texts(check):
+    check("every_field_is_a_text")
 
 
 def test_ordinary_tables_are_read(check):

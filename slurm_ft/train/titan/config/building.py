@@ -21,6 +21,7 @@ from slurm_ft.train.titan.config.checks import check
 from slurm_ft.train.titan.config.conversion import fault_tolerant
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_outer_mode, find_config
 from slurm_ft.train.titan.own_data.config import set_path, use_files
+from slurm_ft.train.titan.own_data.earlier import runs
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 from slurm_ft.util import lookup
@@ -42,10 +43,12 @@ FIELDS = {
 
 def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Trainer.Config:
     """Returns the config for these options. torchtitan's own options in `rest` override them. Raises UsageError."""
-    config = _load(options, rest, info)
+    is_earlier = options["dataset_path"] is not None and runs.is_earlier(info)
+    config = _load(options, rest, info, is_earlier)
     check_outer_mode(options, config.fault_tolerance.semi_sync_method)
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
-        use_files(config, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
+        column = options["dataset_column"]
+        use_files(config, options["dataset_path"], column, options["seed"], options["check"], is_earlier)
     load_initial_weights(config, rest)
     adjust(config, info)
     lift_document_limit(config, rest)
@@ -72,12 +75,14 @@ def _config_function(options: dict[str, Any]) -> Callable[[], Any]:
     return partial(hf_config.pretrained, folder)
 
 
-def _load(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Trainer.Config:
+def _load(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo, is_earlier: bool) -> Trainer.Config:
     """Creates the config, and applies the options of `titan` and then torchtitan's. Raises UsageError."""
     function = _config_function(options)
     try:
         config = fault_tolerant(upstream.load_config(function, options["seq_len"]), info)
         _apply_options(config, options)
+        if options["dataset_path"] is not None:
+            set_path(config.dataloader, options["dataset_path"], is_earlier)
         parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
@@ -102,5 +107,3 @@ def _apply_options(config: Any, options: dict[str, Any]) -> None:
         upstream.set_learning_rate(config, options["lr"])
     if options["batch_size"] is not None:
         upstream.set_batch_size(config, options["batch_size"])
-    if options["dataset_path"] is not None:
-        set_path(config.dataloader, options["dataset_path"])

@@ -4,8 +4,8 @@ Files are cut into blocks that can be read on their own. The blocks are lined up
 an equally long part of that line. So all ranks have about as much data, from all over the dataset.
 
 A resume reads the current block again. A block is 16 KiB of JSONL or 1 MiB of text, or up to 1/8,192 of a large
-dataset. In Parquet it is a row group. For compressed files, UTF-16 and the formats that `datasets` reads, a resume
-passes over the current file from its start.
+dataset. In Parquet it is a row group. For compressed files, UTF-16, CSV and the formats that `datasets` reads, a
+resume passes over the current file from its start.
 """
 
 from __future__ import annotations
@@ -115,7 +115,9 @@ def _part(line: list[Block], rank: int, ranks: int) -> Iterator[Block]:
         offset += block.size
         if low >= high:
             continue
-        if block.start is None:
+        if high - low == block.size:
+            yield block
+        elif block.start is None:
             yield replace(block, share=(low / block.size, high / block.size))
         else:
             yield replace(block, start=block.start + low, size=high - low)

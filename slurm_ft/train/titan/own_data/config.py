@@ -13,9 +13,9 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import convert
-from slurm_ft.train.titan.own_data import csv_rows, files, records
+from slurm_ft.train.titan.own_data import csv_rows, files, records, splits
 from slurm_ft.train.titan.own_data.blocks import Block, row_groups
-from slurm_ft.train.titan.own_data.loader import FileLoader
+from slurm_ft.train.titan.own_data.loader import FileLoader, find
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.util import lookup
 
@@ -23,33 +23,39 @@ CHECK_SECONDS = 10.0
 """How long `--check` reads."""
 START_RECORDS = 100
 """What each start of a rank reads. A count, because all ranks must come to the same result."""
-NAMED_FILES = 3
 LISTED_ARCHIVES = 8
 LARGE_COMPRESSED_BYTES = 2**30
 CODEC_PACKAGES = {".zst": "zstandard", ".zstd": "zstandard", ".lz4": "lz4"}
 
 
-def set_path(loader: Any, path: str) -> None:
+def set_path(loader: Any, path: str, is_earlier: bool) -> None:
     """Points the config's own loader at `path`. A chat loader passes it to `datasets`, which takes no plain file."""
     if upstream.chat_function(loader) and not _is_repository(loader, Path(path)):
-        train = files.find(Path(path), "").train
+        found = find(path, "", is_earlier)
+        train = found.train
+        _warn_of_unused_files(path, found.validation + found.unused)
         _check_chat_formats(path, train)
         upstream.set_data_files(loader, train[0].kind, [str(file.path) for file in train], **_csv_options(train))
     else:
         upstream.set_dataset_path(loader, path)
 
 
-def _csv_options(train: list[files.DataFile]) -> dict[str, str]:
+def _csv_options(train: list[files.DataFile]) -> dict[str, Any]:
     """Returns the options with which `datasets` reads these files. Raises UsageError if their separators differ."""
     separators = set()
     for file in train:
         if file.kind == "csv":
             with records.naming_damage(file):
-                separators.add(csv_rows.separator_of(file, None))
+                separators.add(csv_rows.separator_of(file.head()[0], file.format_suffix, None))
         if len(separators) > 1:
             hint = "this config reads only one format: save all files alike"
             raise UsageError(f"{file.path} has another separator than {train[0].path}", hint)
-    return {"sep": separators.pop()} if separators - {","} else {}
+    options: dict[str, Any] = {}
+    if separators and not train[0].is_earlier:
+        options["na_filter"] = False  # pandas would take texts such as `None` for missing values
+    if separators - {","}:
+        options["sep"] = separators.pop()
+    return options
 
 
 def _check_chat_formats(path: str, train: list[files.DataFile]) -> None:
@@ -78,11 +84,13 @@ def _defines_subsets(card: Path) -> bool:
     return lookup.is_file(card) and b"config_name" in card.read_bytes()
 
 
-def use_files(config: Any, path: str, column: str | None, seed: int | None, is_thorough: bool) -> None:
+def use_files(
+    config: Any, path: str, column: str | None, seed: int | None, is_thorough: bool, is_earlier: bool
+) -> None:
     """Replaces a stock loader of plain text. Any other stays, since it knows its records. Raises UsageError."""
     loader = config.dataloader
     if type(loader) is TextLoader.Config or upstream.reads_plain_text(loader, "train"):
-        _replace_loaders(config, getattr(loader, "dataset_path", path), column or "text", is_thorough)
+        _replace_loaders(config, getattr(loader, "dataset_path", path), column or "text", is_thorough, is_earlier)
         if seed is not None and not hasattr(loader, "seed"):
             config.dataloader.seed = seed
         return
@@ -90,44 +98,41 @@ def use_files(config: Any, path: str, column: str | None, seed: int | None, is_t
         raise UsageError("--dataset-column does not apply to this config, which chooses its own columns", "remove it")
     to_messages = upstream.chat_function(loader)
     if to_messages and not upstream.reads_repository(loader):
-        _check(files.find(Path(path), "").train, lambda block: records.records(block, to_messages, _fail), is_thorough)
+        train = find(path, "", is_earlier).train
+        _check(train, lambda block: records.records(block, to_messages, _fail), is_thorough)
 
 
-def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> None:
+def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool, is_earlier: bool) -> None:
     """Gives the training a FileLoader, and also a validation that would read C4, and checks their files."""
-    splits = files.find(Path(path), column)
+    found = find(path, column, is_earlier)
     if extras := upstream.packing_extras(config.dataloader):
         warn("packing_extras", f"the loader for --dataset-path ignores dataloader.{' and '.join(extras)}")
-    config.dataloader = _file_loader(config.dataloader, path, column, "train")
-    used = splits.train
-    unused = splits.unused
+    config.dataloader = _file_loader(config.dataloader, path, column, "train", is_earlier)
+    used = found.train
+    unused = found.unused
     wants_c4 = upstream.validates(config) and upstream.reads_plain_text(config.validator.dataloader, "validation")
-    if wants_c4 and splits.validation:
-        config.validator.dataloader = _file_loader(config.validator.dataloader, path, column, "validation")
-        used = used + splits.validation
+    if wants_c4 and found.validation:
+        config.validator.dataloader = _file_loader(config.validator.dataloader, path, column, "validation", is_earlier)
+        used = used + found.validation
     else:
-        unused = splits.validation + unused
-    if wants_c4 and not splits.validation:
+        unused = found.validation + unused
+    if wants_c4 and not found.validation:
         warn("hub_validation", f"{path} has no validation files, so validation reads C4 from the Hugging Face Hub")
     _warn_of_unused_files(path, unused)
-    _warn_of_held_out_members(splits.train)
-    _warn_of_slow_resume(splits.train)
+    _warn_of_held_out_members(found.train)
+    _warn_of_slow_resume(found.train)
     _check(used, lambda block: records.read(block, column, None, _fail), is_thorough)
 
 
 def _warn_of_unused_files(path: str, unused: list[files.DataFile]) -> None:
-    if not unused:
-        return
-    names = ", ".join(file.name for file in unused[:NAMED_FILES])
-    if len(unused) > NAMED_FILES:
-        names += f" and {len(unused) - NAMED_FILES} more"
-    warn("unused_files", f"not training on these files of {path}: {names}")
+    if unused:
+        warn("unused_files", f"not training on these files of {path}: {splits.names_of(unused)}")
 
 
 def _warn_of_held_out_members(train: list[files.DataFile]) -> None:
     archives = [file for file in train if file.kind == "archive"]
     for archive in archives[:LISTED_ARCHIVES]:
-        held_out = [name for name in archive.members() if files.split_of(name) in ("validation", "test")]
+        held_out = [name for name in archive.members() if splits.looks_held_out(name)]
         if held_out:
             warn("held_out", f"training on all of {archive.path}, even {held_out[0]}; unpack it to leave that out")
 
@@ -138,7 +143,7 @@ def _warn_of_slow_resume(train: list[files.DataFile]) -> None:
         warn("slow_resume", f"a restart may need minutes to find its place in {large[0].path}; split or decompress it")
 
 
-def _file_loader(loader: Any, path: str, column: str, split: str) -> Any:
+def _file_loader(loader: Any, path: str, column: str, split: str, is_earlier: bool) -> Any:
     """Returns the config of a FileLoader that takes the place of `loader`."""
     return convert(
         FileLoader.Config,
@@ -149,6 +154,7 @@ def _file_loader(loader: Any, path: str, column: str, split: str) -> Any:
         seed=getattr(loader, "seed", 42) if getattr(loader, "shuffle", True) else None,
         infinite=upstream.repeats(loader) and split == "train",  # a validator decides that itself
         replaced=loader,
+        is_earlier=is_earlier,
     )
 
 

@@ -22,8 +22,9 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.runtime.refusal import refuse
-from slurm_ft.train.titan.own_data import files, records
+from slurm_ft.train.titan.own_data import files, records, splits
 from slurm_ft.train.titan.own_data.blocks import Block, blocks_of_rank
+from slurm_ft.train.titan.own_data.earlier import listing
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +33,11 @@ MAX_BAD_RECORDS = 100
 MAX_BAD_SHARE = 0.01
 MAX_PADDING = 0.5
 """The share of a batch above which padding gets a warning."""
+
+
+def find(path: str, column: str, is_earlier: bool) -> splits.Splits:
+    """Returns the files of a dataset, by the rules with which its run has begun. Raises UsageError."""
+    return listing.find(Path(path), column) if is_earlier else splits.find(Path(path))
 
 
 @dataclass
@@ -61,10 +67,12 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         """The name under which the validator of torchtitan 0.4 sets `infinite`."""
         replaced: Any = None
         """The config's own loader, which continues the checkpoints that have its positions."""
+        is_earlier: bool = False
+        """Whether it reads the files and rows of earlier releases (earlier/)."""
 
         def data_files(self) -> list[files.DataFile]:
-            splits = files.find(Path(self.dataset_path), self.column)
-            return splits.train if self.split == "train" else splits.validation
+            found = find(self.dataset_path, self.column, self.is_earlier)
+            return found.train if self.split == "train" else found.validation
 
     def __init__(self, config: Config, *, dp_world_size: int, dp_rank: int, tokenizer: Any, **arguments: Any) -> None:
         self._config = config

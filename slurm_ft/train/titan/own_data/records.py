@@ -14,6 +14,7 @@ import lzma
 import random
 import re
 import tempfile
+import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,6 +27,7 @@ from pyarrow import parquet
 from slurm_ft.errors import UsageError
 from slurm_ft.train.titan.own_data import csv_rows, files
 from slurm_ft.train.titan.own_data.blocks import Block
+from slurm_ft.train.titan.own_data.earlier import tables as earlier_tables
 from slurm_ft.train.titan.own_data.files import FORMATS_HINT, BadRecord, DataFile
 from slurm_ft.util import lookup
 
@@ -96,7 +98,7 @@ def naming_damage(file: DataFile) -> Iterator[None]:
         raise UsageError(f"cannot read {file.path}: a record is too long for this process's memory", hint) from None
     except UnicodeDecodeError as failure:
         raise UsageError(f"cannot read {file.path}: {failure}", "save the file as UTF-8") from None
-    except (OSError, EOFError, ValueError, csv.Error, zlib.error, lzma.LZMAError) as failure:
+    except (OSError, EOFError, ValueError, csv.Error, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as failure:
         if isinstance(failure, UsageError) or getattr(failure, "errno", None):  # a storage outage may pass
             raise
         raise UsageError(f"cannot read {file.path}: {failure}", f"replace the file, or {FORMATS_HINT}") from None
@@ -116,6 +118,8 @@ def _rows(block: Block, column: str | None) -> Iterator[Any]:
             columns = [column] if column in table.schema_arrow.names else None
             for batch in table.iter_batches(PARQUET_ROWS, [block.row_group], columns, use_threads=False):
                 yield from batch.to_pylist()
+    elif not block.file.is_earlier and csv_rows.has_tables(block.file):
+        yield from csv_rows.of_file(block.file, column)
     elif path.suffix.lower() == ".arrow" and lookup.exists(path.with_name("state.json")):
         # load_dataset refuses the files of save_to_disk.
         with block.file.open() as stream:
@@ -141,19 +145,9 @@ def _in_lower_case(file: DataFile) -> Iterator[Path]:
 
 def _rows_of_datasets(file: DataFile, path: Path, column: str | None) -> Any:
     builder = datasets.load_dataset_builder(str(path.parent), data_files=glob.escape(path.name))
-    config = builder.config
-    is_csv = file.kind == "csv" and builder.name == "csv"
-    if not is_csv or _has_own_dialect(config):
-        return builder.as_streaming_dataset("train")
-    if config.sep == ",":
-        config.sep = csv_rows.separator_of(file, column)
-    return csv_rows.checked(file, builder.as_streaming_dataset("train"), config.sep, config.chunksize, column)
-
-
-def _has_own_dialect(config: Any) -> bool:
-    """Returns whether the dataset's README sets more options for its CSV files than a simple separator."""
-    usual = type(config)(sep=config.sep)
-    return len(config.sep or "") != 1 or bool(config.pd_read_csv_kwargs != usual.pd_read_csv_kwargs)
+    if file.is_earlier and builder.name == "csv":
+        return earlier_tables.of_builder(file, builder, column)
+    return builder.as_streaming_dataset("train")
 
 
 def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
@@ -169,14 +163,14 @@ def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
     try:
         return extract(record)
     except KeyError as missing:
-        hint = "correct the record, or name the column of a plain text with --dataset-column"
+        hint = "name the column of a plain text with --dataset-column, correct the record, or move the file away"
         raise BadRecord(f"there is no column {missing}, only {list(record)!s:.200}", hint) from None
 
 
 def _text_of(record: dict[str, Any], column: str, file: DataFile) -> str:
     """Returns the text of a record. Raises KeyError if it lacks the column, and BadRecord if that holds no text.
 
-    A table's empty cell is an empty text. pandas also reads words such as `N/A` as one.
+    A table's empty cell is an empty text.
     """
     is_table = file.kind != "json"
     if is_table and column not in record:

@@ -16,10 +16,11 @@ import click
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
+from slurm_ft.cli.gpu_masks import gpus_left
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
-from slurm_ft.cli.spec_options import make_spec, spec_options
+from slurm_ft.cli.spec_options import make_spec, parse_env_options, spec_options
 from slurm_ft.cli.submit_follow import follow_run
 from slurm_ft.cli.submit_script import build_submission, typed_sbatch_options
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
@@ -156,7 +157,7 @@ def _submit_command(
     """Submits a command and follows its run. `submit` returns None if there is no run to follow."""
     ranks = options["ranks_per_node"]
     if ranks is None:
-        ranks = gpus or 1
+        ranks = gpus_left(gpus or 0, parse_env_options(options["environment"])) or 1
     spec = make_spec(options, cluster, ranks)
     since = _existing_log_size(options["run_dir"])
     follows_run = not any(options[name] for name in ("no_wait", "parsable", "dry_run"))
@@ -270,7 +271,7 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     warn(*check_here(spec.replica))
     check_launcher(spec.replica)
     check_titan_versions(spec.replica, {}, is_dry_run=options["dry_run"])
-    check_titan(spec.replica, spec.replicas)
+    check_titan(spec.replica, spec.replicas, run_dir=options["run_dir"])
     if options["tail"]:
         raise UsageError("--tail needs a job log, which local runs do not have", "use `slurm-ft logs 0/0 -f`")
     announce(spec, Path(options["runs"]), options["run_dir"])
@@ -316,7 +317,7 @@ def _check_job(options: dict[str, Any], request: JobRequest) -> None:
     spec = request.spec
     job_options = options_of(request)
     check_titan_versions(spec.replica, job_options, request.setup, options["dry_run"])
-    check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]), job_options)
+    check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]), job_options, request.run_dir)
     warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))

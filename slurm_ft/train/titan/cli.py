@@ -81,7 +81,7 @@ def prepare_environment() -> None:
 
 
 class _ShortLog(logging.Filter):
-    """Cuts torchtitan's model dump to its first line, and drops messages about unused features and routine commits."""
+    """Cuts torchtitan's model dump to its first line, and drops messages about unused features."""
 
     NOISE = (
         "Error running lspci",
@@ -89,8 +89,6 @@ class _ShortLog(logging.Filter):
         "Peak FLOPS unknown for cpu",
         "initial_load_model_only=True has no effect",
         "model.safetensors.index.json not found",
-        "Unable to reset NCCL flight recorder",
-        "should_commit=True",
     )
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -260,7 +258,7 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 )
 @click.option(
     "--quorum-timeout", type=POSITIVE_DURATION,
-    help="Time to wait for a quorum. Must exceed the time between sync steps. [default: the run's, normally 10m]",
+    help="Time to wait for a quorum. Must exceed the time between sync steps. [default: the run's, normally 65m]",
 )  # fmt: skip
 @click.argument("rest", nargs=-1, type=click.UNPROCESSED, metavar="[-- TORCHTITAN OPTIONS]")
 def command(rest: tuple[str, ...], **options: Any) -> None:

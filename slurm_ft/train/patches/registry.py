@@ -200,6 +200,11 @@ PATCHES = {
         reason="Binds torchft's group to the rank's current GPU. Only from torch 2.16 on.",
         without="torchft's group may be bound to another rank's GPU, and cannot connect",
     ),
+    "sequence_numbers": _torch(
+        target="_set_sequence_number_for_group of ProcessGroupGloo and ProcessGroupNCCL",
+        reason="Skips a call of torchft's that does nothing.",
+        without="each rank warns that the call is deprecated",
+    ),
     "env_rendezvous": _torch(
         target="the env:// rendezvous handler",
         reason="Gives each init_process_group() its own prefix in the replica's store.",
@@ -303,6 +308,11 @@ PATCHES = {
         reason="Connects to a quorum's store in short tries that can be aborted.",
         without="a rank can wait for a dead replica's store beyond its timeout",
     ),
+    "store_address": _torchft(
+        target="process_group.socket",
+        reason="Advertises the store of each quorum at the rank's address, and not under its hostname. From 0.3 on.",
+        without="replicas cannot connect where hostnames do not resolve, as between Kubernetes pods",
+    ),
     "timer_cleanup": _torchft(
         target="process_group.context_timeout",
         reason="Cancels the abort timer of an NCCL collective that raises.",
@@ -355,7 +365,7 @@ PATCHES = {
     ),
     "first_error_only": _torchft(
         target="Manager._logger.exception",
-        reason="Logs only the first traceback of a sync step, and none for an abort.",
+        reason="Logs only the first traceback of a sync step, and none for an abort or a peer's exit.",
         without="a dead peer causes one traceback per parameter",
     ),
     "dump_path": _torchft(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import re
+import socket
 import sys
 import urllib.parse
 import uuid
@@ -23,6 +25,8 @@ _EXPORTED_BY = {
     "DiLoCo": ("torchft.local_sgd",),
     "LocalSGD": ("torchft.local_sgd",),
 }
+CLOSED_BY_PEER = re.compile(r"gloo/transport.*?(?=.*Connection (?:closed|reset) by peer).*?(\[[^]]+\]:\d+)")
+"""gloo's error after the exit or the abort of a peer, with that peer's address."""
 
 
 class ProcessGroupAborted(RuntimeError):
@@ -80,6 +84,21 @@ def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
 def wrap_store_client(module: Any, wrapper: Callable[..., Any]) -> None:
     """Routes create_store_client() through `wrapper(original, ...)`. `module` is torchft.process_group."""
     wrap("store_client", module, "create_store_client")(wrapper)
+
+
+@applying("store_address")
+def patch_store_address(module: Any, host: Callable[[], str]) -> None:
+    """Makes process groups advertise their stores at `host()`. `module` is torchft.process_group."""
+    if hasattr(module.ProcessGroup, "get_reconfigure_handle"):  # torchft 0.2 uses the address of the replica's store
+        replace("store_address", module, "socket", SimpleNamespace(**{**vars(socket), "gethostname": host}))
+
+
+@applying("sequence_numbers")
+def skip_sequence_numbers(distributed: Any) -> None:
+    """Removes a call that does nothing in any supported torch. `distributed` is torch.distributed."""
+    for name in ("ProcessGroupGloo", "ProcessGroupNCCL"):
+        if hasattr(backend := getattr(distributed, name, None), "_set_sequence_number_for_group"):
+            replace("sequence_numbers", backend, "_set_sequence_number_for_group", lambda self: None)
 
 
 @applying("timer_cleanup")
@@ -207,14 +226,17 @@ def stable_replica_id(seed: str | None) -> Iterator[None]:
 
 @applying("first_error_only")
 def log_first_error_only(manager: Any) -> None:
-    """Logs only the first error of a sync step, and an abort without its traceback."""
+    """Logs only the first error of a sync step, and an abort or a peer's exit without its traceback."""
 
     @wrap("first_error_only", manager._logger, "exception")
     def exception(original: Any, msg: str) -> None:
         if manager.errored() is not None:
             return
-        if isinstance(sys.exc_info()[1], ProcessGroupAborted):
+        error = sys.exc_info()[1]
+        if isinstance(error, ProcessGroupAborted):
             manager._logger.warn(msg)
+        elif closed := CLOSED_BY_PEER.search(str(error)):
+            manager._logger.warn(f"another replica has closed its connection ({closed[1]}); this step is not applied")
         else:
             original(msg)
 

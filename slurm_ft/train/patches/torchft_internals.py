@@ -128,7 +128,21 @@ def drop_inner_group(group: Any) -> None:
 
 def was_configured(group: Any) -> bool:
     """Returns whether a torchft process group has ever begun to connect for a quorum."""
-    return getattr(group, "_quorum_id", None) is not None
+    return getattr(group, _quorum_attribute(group), None) is not None
+
+
+def _quorum_attribute(group: Any) -> str:
+    return "_uuid" if hasattr(group, "_uuid") else "_quorum_id"  # the latter in torchft 0.2
+
+
+def rendezvous_port(group: Any) -> int | None:
+    """Returns the port of the store that a process group serves for its quorums. torchft 0.2 uses the replica's."""
+    while group is not None:
+        store = getattr(group, "_rendezvous_store", None)
+        if store is not None:
+            return int(store.port)
+        group = inner_group(group)
+    return None
 
 
 def was_aborted(group: Any) -> bool:
@@ -138,7 +152,7 @@ def was_aborted(group: Any) -> bool:
 
 def connect_pair(group: Any, store: Any, index: int, name: str) -> None:
     """Connects a torchft process group to one peer, outside any quorum."""
-    assign(group, "_quorum_id", name)
+    assign(group, _quorum_attribute(group), name)
     assign(group, "_pg", group._create_pg(store, index, 2))
 
 

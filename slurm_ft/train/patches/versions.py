@@ -15,7 +15,7 @@ from slurm_ft.util.own_python import find_user_package
 
 SUPPORTED_VERSIONS = {
     "torch": tuple(f"2.{minor}" for minor in range(6, 17)),
-    "torchft": ("0.2.0",),
+    "torchft": ("0.2.0", "0.3.1"),
     "torchtitan": ("0.3.0", "0.4.0", "0.5.0"),
     "datasets": ("4.7", "5.2"),
     "accelerate": ("1.16",),
@@ -117,6 +117,11 @@ def _series(version: str | None) -> tuple[int, int] | None:
 def _release(version: str | None) -> tuple[int, ...]:
     match = re.match(r"\d+(\.\d+){0,2}", version or "")
     return tuple(map(int, match[0].split("."))) if match else ()
+
+
+def is_newer(package: str) -> bool:
+    """Returns whether the installed torch or torchtitan belongs to a later series than all supported ones."""
+    return _release(find_version(package))[:2] > _release(SUPPORTED_VERSIONS[package][-1])[:2]
 
 
 def _describe_newer_titan(version: str | None) -> str | None:

@@ -8,6 +8,7 @@ Like hooks.py, this module needs only the standard library.
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 import time
@@ -18,6 +19,7 @@ from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas import survivors
+from slurm_ft.train.runtime.communication.address import own_address
 
 CONNECT_TIMEOUT = 2.0
 """The timeout in seconds for one try to connect to a store. torch may take three times as long."""
@@ -25,7 +27,8 @@ POLL_INTERVAL = 0.05
 
 
 def install(module: ModuleType) -> None:
-    """Patches torchft's `create_store_client`. `module` is torchft.process_group."""
+    """Patches how torchft advertises a quorum's store, and connects to it. `module` is torchft.process_group."""
+    torchft_patches.patch_store_address(module, lambda: own_address(os.environ))
     torchft_patches.wrap_store_client(module, _create_store_client)
 
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from slurm_ft import env
 from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
-from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
+from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group, rendezvous_port
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.runtime.monitors import protection
@@ -151,8 +151,12 @@ class WatchedManager:
                 has_new_quorum = self.members is not members
                 if has_new_quorum or not is_gloo(self._group):
                     return
-                shut_down(frozenset(open_connections()) - self._preexisting, self.store_port)
+                shut_down(frozenset(open_connections()) - self._preexisting, self._served_ports())
             threading.Event().wait(POLL_INTERVAL)
+
+    def _served_ports(self) -> list[int]:
+        """Returns the ports of the stores in this process. Peers may already use them for their next quorum."""
+        return [port for port in (self.store_port, rendezvous_port(self._group)) if port is not None]
 
     def is_aborted(self) -> bool:
         return self.aborted
@@ -183,7 +187,7 @@ class WatchedManager:
         if self._preexisting is not None:  # the group is still forming; see _interrupt_configure and _end_configure
             return
         if is_gloo(self._group):
-            shut_down(self._connections, self.store_port)
+            shut_down(self._connections, self._served_ports())
             if self.reductions is not None:
                 self.reductions.abort()
         else:  # NCCL closes its own connections. Breaking them first would report an error to torch's watchdog.
@@ -345,7 +349,7 @@ def _watch(manager: Any, report: Send, min_quorum: timedelta) -> None:
     _managers[manager] = watched
     _is_member = True
     managers.add(manager)
-    minimum = getattr(view, "min_replica_size", 1)  # a private attribute, which may be missing
+    minimum = view.min_replica_size
     # The user's own Lighthouse may also serve replicas outside this run, which count toward the minimum.
     needed_from_run = minimum if env.MAJORITY in os.environ else 1
     report("member", id=view.replica_id, timeouts=view.timeouts, min_replica_size=needed_from_run)

@@ -8,7 +8,7 @@ from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.replicas import gloo, launch_order, nccl, quorum_store, survivors
+from slurm_ft.train.replicas import gloo, launch_order, nccl, quorum_store, survivors, torchft_log
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors.final_weights import FinalWeights
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -17,6 +17,7 @@ from slurm_ft.train.runtime.timeouts import default_timeouts
 def watch_torchft(channel: progress.Channel) -> None:
     """Reports torchft's quorums and commits to the agent, and lets the agent abort collectives with a lost replica."""
     progress.observe_torchft(channel)
+    torchft_log.install()
     FinalWeights(channel).watch()
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", quorum_store.install)

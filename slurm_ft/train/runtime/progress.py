@@ -309,7 +309,7 @@ def report_exact_data(exact: bool = True, skipped_step: int | None = None, retri
 
 
 class TorchftHandler(logging.Handler):
-    """Sends torchft's structured records to the agent. Field names are those of torchft 0.2.0."""
+    """Sends torchft's structured records to the agent."""
 
     KINDS = ("torchft_quorums", "torchft_commits", "torchft_errors")
 
@@ -319,7 +319,7 @@ class TorchftHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         fields = record.__dict__
-        quorum_id = fields.get("quorum_id")
+        quorum_id = fields.get("quorum_id", fields.get("uuid"))  # an abort has the latter from torchft 0.3 on
         if record.name == "torchft_quorums":
             self._channel.send("quorum", step=fields.get("step"), quorum_id=quorum_id)
         elif record.name == "torchft_commits":

@@ -13,6 +13,7 @@ import torch
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import private_names
 from slurm_ft.train.patches.registry import check_version
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.versions import has_old_torch
@@ -81,6 +82,7 @@ def keep(
     if every is not None and every < 0:
         raise UsageError(f"`every` is {every}", "pass a positive number of steps, or None")
     automatic.note_keep()
+    private_names.check()
     if has_old_torch():
         check_version("torch")
         mode = "off"

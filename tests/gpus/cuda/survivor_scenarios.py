@@ -271,7 +271,7 @@ def network_error_is_retried():
 
         def traffic():  # the watchdog asks for it only during a stall
             if not link_is_down.is_set():
-                connections.shut_down(watched._connections, watched.store_port)
+                connections.shut_down(watched._connections, watched._served_ports())
                 link_is_down.set()
             return 0
 

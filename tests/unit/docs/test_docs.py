@@ -238,12 +238,10 @@ def test_every_kind_of_event_is_explained() -> None:
 FOREIGN = (
     "srun: error: ",
     "Node failure on",
-    "Unable to reset NCCL",
     "terminate called",
     "Requested node",
     "Bypassing sacct",
     "Received a dump signal",
-    "setSequenceNumberForGroup",
     "corrupted/incomplete data",
     "recvValue failed",
     "finalize() raised",

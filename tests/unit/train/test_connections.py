@@ -28,7 +28,7 @@ def test_finding_links_and_sparing_a_connection_leave_it_blocking():
             socket.setdefaulttimeout(600)
             try:
                 assert utilization.links()[inode][0] == "127.0.0.2>127.0.0.1"
-                assert connections.shut_down([inode], server_port=server.getsockname()[1]) == 0
+                assert connections.shut_down([inode], server_ports=[server.getsockname()[1]]) == 0
             finally:
                 socket.setdefaulttimeout(None)
             assert os.get_blocking(peer.fileno())

@@ -6,7 +6,7 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import TypeVar
 
 from slurm_ft.util import procfs
@@ -22,13 +22,13 @@ def open_connections() -> dict[str, int]:
     return {target: number for number, target in procfs.descriptors().items() if target.startswith("socket:")}
 
 
-def shut_down(inodes: Iterable[str], server_port: int | None = None) -> int:
+def shut_down(inodes: Iterable[str], server_ports: Collection[int] = ()) -> int:
     """Shuts down the TCP connections with these inodes, and returns their number.
 
     Listening sockets are skipped: they block no rank, and shutting down gloo's would abort the process. So are the
-    connections that this process has accepted on `server_port`, on which other ranks depend.
+    connections that this process has accepted on `server_ports`, on which other ranks depend.
     """
-    return sum(map_tcp(lambda connection: _shut_down_tcp(connection, server_port), inodes).values())
+    return sum(map_tcp(lambda connection: _shut_down_tcp(connection, server_ports), inodes).values())
 
 
 def bytes_moved(inodes: Iterable[str]) -> int:
@@ -70,9 +70,9 @@ def _tcp_bytes(connection: socket.socket) -> int:
     return int(sum(TCP_BYTES.unpack(info.ljust(TCP_BYTES.size, b"\0"))))
 
 
-def _shut_down_tcp(connection: socket.socket, server_port: int | None) -> bool:
+def _shut_down_tcp(connection: socket.socket, server_ports: Collection[int]) -> bool:
     is_listening = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-    if is_listening or connection.getsockname()[1] == server_port:
+    if is_listening or connection.getsockname()[1] in server_ports:
         return False
     connection.shutdown(socket.SHUT_RDWR)
     return True

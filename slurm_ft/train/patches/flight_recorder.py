@@ -11,7 +11,7 @@ DEFAULT_GROUP = "0"
 
 
 def dump(with_frames: bool) -> dict[str, bytes]:
-    """Returns the pickled records of each backend. RCCL counts as `nccl` or `nccl2`. Never imports torch."""
+    """Returns the pickled records of each backend. RCCL counts as NCCL. Never imports torch."""
     bindings = sys.modules.get("torch._C._distributed_c10d")
     dumps: dict[str, bytes] = {}
     if bindings is None:
@@ -21,7 +21,8 @@ def dump(with_frames: bool) -> dict[str, bytes]:
     if hasattr(bindings, "_dump_fr_trace"):
         dumps["gloo"] = bindings._dump_fr_trace(includeStackTraces=with_frames)
         with contextlib.suppress(TypeError):  # an older torch has no such argument
-            dumps["nccl2"] = bindings._dump_fr_trace(includeStackTraces=with_frames, backend="nccl2")
+            for backend in ("nccl2", "nccl-lazy"):
+                dumps[backend] = bindings._dump_fr_trace(includeStackTraces=with_frames, backend=backend)
     return dumps
 
 

@@ -16,6 +16,7 @@ import re
 import threading
 import time
 import traceback
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,9 +31,11 @@ if TYPE_CHECKING:
     from slurm_ft.core.hang_verdict import Collective, RankRecords
 
 COLLECT_TIMEOUT = 3.0
-"""The most seconds that a failing rank, or an agent, waits for the records."""
+"""The most seconds that a failing rank, or an agent, waits for the records. 20,000 entries take 1.3 s."""
 MAX_COLLECTIVES = 100
 """The most collectives in a summary, which must fit in a packet."""
+FINISHED_PER_GROUP = 2
+"""A summary has the last finished collective of each group, and the very last one may turn out to have failed."""
 GLOO_ERROR = "gloo/transport"
 GLOO_TIMEOUT = "Timed out waiting"
 BACKEND_ERROR = re.compile(f"{GLOO_ERROR}|NCCL|collective operation timeout")
@@ -215,18 +218,33 @@ def summarize(
 
 
 def _collectives(backend: str, entries: Sequence[Entry], now_ns: int) -> list[Collective]:
-    """Converts a dump's entries. Those of one coalesced launch have the same numbers, and only the last one ends."""
+    """Converts a dump's entries. Those of one coalesced launch have the same numbers, and only the last one ends.
+
+    torchtitan keeps 20,000 entries, so this skips the finished ones that cannot get into a summary.
+    """
     launches: dict[tuple[str, int, int], list[Entry]] = {}
     for entry in entries:
         key = entry["process_group"][0], entry["collective_seq_id"], entry["p2p_seq_id"]
         launches.setdefault(key, []).append(entry)
-    return [_collective(backend, launch[0], launch[-1], now_ns) for launch in launches.values()]
+    finished: Counter[tuple[str, bool]] = Counter()
+    newest_first = []
+    for first, last in ((launch[0], launch[-1]) for launch in reversed(launches.values())):
+        group = first["process_group"][0], first["is_p2p"]
+        is_finished = _is_finished(backend, last)
+        finished[group] += is_finished
+        if not is_finished or finished[group] <= FINISHED_PER_GROUP:
+            newest_first.append(_collective(backend, first, last, now_ns))
+    return newest_first[::-1]
+
+
+def _is_finished(backend: str, entry: Entry) -> bool:
+    # gloo only retires its entries. NCCL's watchdog also retires those that have timed out.
+    is_retired = entry["retired"] and backend != "nccl"
+    return bool(entry["state"] == "completed" or is_retired)
 
 
 def _collective(backend: str, first: Entry, last: Entry, now_ns: int) -> Collective:
     operation = first["profiling_name"].partition(":")[2]
-    # gloo only retires its entries. NCCL's watchdog also retires those that have timed out.
-    is_retired = last["retired"] and backend != "nccl"
     calls = [(frame["filename"], frame["line"]) for frame in first.get("frames", ())]
     return {
         "backend": backend,
@@ -235,7 +253,7 @@ def _collective(backend: str, first: Entry, last: Entry, now_ns: int) -> Collect
         "operation": operation,
         "inputs": None if VARIABLE_SIZES.search(operation) else _describe_inputs(first),
         "place": frames.place_in_program(calls),
-        "finished": last["state"] == "completed" or is_retired,
+        "finished": _is_finished(backend, last),
         "seconds": _age(first, now_ns),
     }
 

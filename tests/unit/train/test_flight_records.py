@@ -1,7 +1,9 @@
 """A rank that is asked for its flight records may time out a moment later."""
 
 import pickle
+import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -56,3 +58,18 @@ def test_failed_gloo_collective_is_corrected_after_a_request(entries, sent):
     flight_records.on_request({})
     flight_records.after_timeout(last_has_failed=True)
     assert sent[-1] == (True, 6, False)
+
+
+def test_each_recorder_of_torch_is_read(monkeypatch):
+    bindings = SimpleNamespace(_dump_fr_trace=lambda includeStackTraces, backend="gloo": backend.encode())
+    monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", bindings)
+    assert flight_recorder.dump(False) == {"gloo": b"gloo", "nccl2": b"nccl2", "nccl-lazy": b"nccl-lazy"}
+
+
+def test_only_the_end_of_a_long_record_is_resolved(monkeypatch):
+    resolved = []
+    monkeypatch.setattr(flight_records.frames, "place_in_program", resolved.append)
+    dump = {"entries": [entry(number, backend="gloo", done=True) for number in range(1, 101)]}
+    summary = flight_records.summarize({"gloo": dump}, {"0": []}, last_has_failed=True)
+    assert [(each["number"], each["finished"]) for each in summary["collectives"]] == [(99, True), (100, False)]
+    assert len(resolved) == 2

@@ -344,7 +344,7 @@ class Controller:
             lambda: keep_published(paths.endpoint, self.server.endpoint, files, self.lease),
             partial(poll_requests, paths, files, self.peers, self.stopper, injector.inject, note, self._flush_events),
             partial(self.moves.poll_requests, paths, files, self.recorder.writer),
-            partial(watch_drains, spec, state, record),
+            partial(watch_drains, spec, self._launcher.allocation, state, record),
             partial(self.state_writer.run, self.lease, self.peers.heartbeat_interval),
             self.startup.refresh_history_cache,
             self.node_records.run,

@@ -35,6 +35,7 @@ from slurm_ft.slurm.units import NoTime, read_time
 from slurm_ft.slurm.views import (
     AccountRow,
     Done,
+    Drains,
     JobView,
     NoAccounting,
     NodeRequest,
@@ -47,8 +48,9 @@ from slurm_ft.slurm.views import (
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # result types
 DEFERRED_TIMEOUT = 0.5
-OUT_OF_SERVICE = re.compile(r"^(down|drain|fail|future|inval|unknown)|\*$", re.IGNORECASE)
-"""Matches sinfo's states of a node that gets no job until an administrator acts, or until it responds again."""
+OUT_OF_SERVICE = re.compile(r"^(down|drain|fail|future|inval|unknown)|\*\||\+degraded", re.IGNORECASE)
+"""Matches sinfo's `StateLong|StateComplete` of a node that gets no job until an administrator acts, or until it
+responds again. A degraded node counts too: sinfo lists its drained GPUs as if a job could get them."""
 
 
 class ReaderChoice(NamedTuple):
@@ -206,8 +208,11 @@ class SlurmClient:
 
     def gpus_by_host(self, job_id: int | str) -> dict[str, int]:
         """Returns the number of GPUs that the job has on each node, or {} if Slurm does not report it."""
-        out = self._commands.output("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
+        out = self._job_details(job_id)
         return {} if isinstance(out, Unreachable) else rows.gpus_by_host(out)
+
+    def _job_details(self, job_id: int | str) -> str | Unreachable:
+        return self._commands.output("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
 
     def is_expedited(self, job_id: int | str) -> bool:
         """Returns whether the job is known to have --requeue=expedite."""
@@ -276,16 +281,37 @@ class SlurmClient:
         out = self._commands.output("sinfo", "--noheader", "--Node", *selection, "--format=%o")
         return [] if isinstance(out, Unreachable) else out.split()
 
-    def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
-        """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
+    def drains(self, hosts: Collection[str]) -> Drains | Unreachable:
+        """Returns which of the nodes Slurm drains, as a whole or in part."""
         nodes = f"--nodes={compress(sorted(hosts))}"
-        result = self._commands.execute("sinfo", "--noheader", "--all", "--Node", nodes, "--format=%N|%T|%E")
+        result = self._commands.execute(
+            "sinfo", "--noheader", "--all", "--Node", nodes, f"--Format={rows.DRAIN_FORMAT}"
+        )
         if isinstance(result, Unreachable):
             return result
-        listed = re.findall(r"^([^|\s]+)\|([^|\n]+)\|(.*)$", result.out, re.MULTILINE)
-        if result.code or not listed:
+        drains = rows.drains(result.out)
+        if result.code or drains is None:
             return Unreachable(result.error_line)
-        return {host: why.strip() for host, state, why in listed if state.lower().startswith(("drain", "fail"))}
+        return drains
+
+    def drained_gpus(self, job_id: int | str, hosts: Collection[str]) -> dict[str, str] | Unreachable:
+        """Describes the drained GPUs that the job holds on each of these nodes, if any. Needs Slurm 26.11."""
+        nodes = f"NodeName={compress(sorted(hosts))}"
+        listing = self._commands.output("scontrol", "--all", "show", "drainedtres", nodes)
+        if isinstance(listing, Unreachable):
+            return listing
+        drained = rows.drained_gpus(listing)
+        if not drained:
+            return {}
+        job = self._job_details(job_id)
+        if isinstance(job, Unreachable):
+            return job
+        held = rows.gpu_indexes_by_host(job)
+        found: dict[str, list[str]] = {}
+        for host, index, why in drained:
+            if index in held.get(host, ()):
+                found.setdefault(host, []).append(f"GPU {index}: {why}")
+        return {host: "; ".join(gpus) for host, gpus in found.items()}
 
     def cancel(self, job_id: int | str) -> Done | Unknown | Unreachable:
         """Cancels a job. Returns Done if it is already ending."""
@@ -364,11 +390,11 @@ class SlurmClient:
         if fields is None:
             return Unreachable(job.error_line)
         size, partition, excluded, required, reservation, constraint = fields.groups()
-        columns = "--format=%N|%T|%c %m %G" + (" %f" if constraint else "")
+        columns = f"--Format={rows.HARDWARE_FORMAT}" + (",features:|" if constraint else "")
         listed = self._commands.execute("sinfo", "--noheader", "--Node", f"--partition={partition}", columns)
         if isinstance(listed, Unreachable):
             return listed
-        nodes = re.findall(r"^([^|\s]+)\|([^|\n]+)\|(.*)$", listed.out, re.MULTILINE)
+        nodes = re.findall(r"^([^|\s]+)\|([^|\n]+\|[^|\n]+)\|(.*)$", listed.out, re.MULTILINE)
         suitable = {hardware for host, _, hardware in nodes if host in like}
         usable = {host for host, state, hardware in nodes if hardware in suitable and not OUT_OF_SERVICE.search(state)}
         if reservation:

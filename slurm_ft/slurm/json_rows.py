@@ -1,6 +1,6 @@
 """Parses the --json output of squeue, scontrol and sacct.
 
-The schema changes with each data_parser version from 22.05 to 26.05. A number is plain (22.05) or {"set", "infinite",
+The schema changes with each data_parser version from 22.05 to 26.11. A number is plain (22.05) or {"set", "infinite",
 "number"}. A state is a string or a list of base state and flags, possibly under "current". An exit code is a wait
 status or a pair of numbers. A step ID is an object or a string. `number`, `state` and `exit_code` accept all encodings,
 so nothing here checks the release. Missing values are unknown, not zero.

@@ -1,6 +1,6 @@
 """Explains Slurm's job reason codes.
 
-The codes come from Slurm's "Job reason codes" page and slurm.h, 22.05 to 26.05. The dozens of limit codes are matched
+The codes come from Slurm's "Job reason codes" page and slurm.h, 22.05 to 26.11. The dozens of limit codes are matched
 by prefix.
 """
 
@@ -51,6 +51,7 @@ REASONS = {
     "PartitionInactive": Meaning("the job's partition is inactive", "choose another with --partition"),
     "PartitionNodeLimit": Meaning("the job requests more nodes than its partition allows or has working", _SINFO),
     "PartitionTimeLimit": Meaning("the job requests more time than its partition allows", _SINFO),
+    "PartitionCpuLimit": Meaning("the job requests more CPUs than its partition allows", "request fewer CPUs"),
     "PartitionConfig": Meaning("the job exceeds a limit of its partition", _SINFO),
     "AccountingPolicy": Meaning("the job exceeds a limit of its account", _SHARE),
     "AccountNotAllowed": Meaning("the job's account may not use this partition", "choose another with --account"),
@@ -64,6 +65,7 @@ REASONS = {
     "Reservation": Meaning("waiting for its reservation to begin"),
     "ReservationDeleted": Meaning("the job's reservation was deleted", "`scontrol update JobId=JOB ReservationName=`"),
     "Licenses": Meaning("waiting for a license"),
+    "HRESDisabled": Meaning("a hierarchical resource that the job requests is disabled", _ADMIN),
     "Cleaning": Meaning("the job's earlier run is still being cleaned up"),
     "Prolog": Meaning("the site's prolog is still running"),
     "DeadLine": Meaning("the job cannot end before its deadline"),

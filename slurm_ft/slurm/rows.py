@@ -1,4 +1,4 @@
-"""Parses the text output of squeue, scontrol and sacct.
+"""Parses the text output of squeue, sinfo, scontrol and sacct.
 
 Text is preferred because its format is the same in every release, unlike --json. A `|` ends each field that Slurm
 generates (IDs, states, times). Free text comes last and ends with the unit separator (0x1f), so a job name may contain
@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from slurm_ft.slurm import hostlist, units
 from slurm_ft.slurm.states import parse_exit_code, parse_state
-from slurm_ft.slurm.views import AccountRow, JobView, QueuedJob, StepView
+from slurm_ft.slurm.views import AccountRow, Drains, JobView, QueuedJob, StepView
 
 SEPARATOR = "\x1f"
 
@@ -43,6 +43,11 @@ PREEMPTION_FORMAT = "state:|,preempttime:|,endtime:|"
 
 STEP_FORMAT = f"%i|%N|%j{SEPARATOR}"
 
+DRAIN_FORMAT = "nodelist:|,statecomplete:|,reason:"
+"""Only StateComplete has all flags. StateLong has room for one, so `mixed-` (planned) hides `mixed?` (degraded)."""
+
+HARDWARE_FORMAT = "nodelist:|,statelong:|,statecomplete:|,cpus:|,memory:|,gres:|"
+
 ACCOUNT_FIELDS = (
     "jobid",
     "state",
@@ -64,6 +69,11 @@ TIME_FORMAT = {"SLURM_TIME_FORMAT": "%s"}
 Row = TypeVar("Row", JobView, StepView, AccountRow)
 
 _HEADING = re.compile(r"^CLUSTER: .*\n?", re.MULTILINE)
+_NODE_DETAILS = re.compile(r"\sNodes=(\S+) CPU_IDs=\S+ Mem=\S+ GRES=(\S*)")
+_INDEXES = r"[0-9]+(?:[-,][0-9]+)*"
+_DRAINED_GPUS = re.compile(
+    rf"^NodeName=(\S+) TresName=gres/gpu(?::\S+)? Index=({_INDEXES})(?: Uuid=\S+)?(?: Reason=(.*))?$", re.MULTILINE
+)
 
 
 def jobs(out: str, named: bool = False) -> list[JobView] | None:
@@ -93,10 +103,52 @@ def steps(out: str) -> list[StepView] | None:
 def gpus_by_host(out: str) -> dict[str, int]:
     """Returns the GPU count per node from `scontrol --details --oneliner show job`."""
     gpus: dict[str, int] = {}
-    for nodes, gres in re.findall(r"\sNodes=(\S+) CPU_IDs=\S+ Mem=\S+ GRES=(\S*)", out):
+    for nodes, gres in _NODE_DETAILS.findall(out):
         count = sum(int(number) for number in re.findall(r"(?:^|,)gpu:(?:[^:,(]+:)?([0-9]+)", gres))
         gpus |= dict.fromkeys(hostlist.expand(nodes), count)
     return gpus
+
+
+def gpu_indexes_by_host(out: str) -> dict[str, set[int]]:
+    """Returns Slurm's indexes of the job's GPUs per node, from `scontrol --details --oneliner show job`."""
+    gpus: dict[str, set[int]] = {}
+    for nodes, gres in _NODE_DETAILS.findall(out):
+        ranges_by_type = re.findall(rf"(?:^|,)gpu:[^,(]+\(IDX:({_INDEXES})\)", gres)
+        indexes = {index for ranges in ranges_by_type for index in _indexes(ranges)}
+        gpus |= dict.fromkeys(hostlist.expand(nodes), indexes)
+    return gpus
+
+
+def drains(out: str) -> Drains | None:
+    """Parses `sinfo --Node --Format=DRAIN_FORMAT`. Returns None if it lists no node."""
+    listed = re.findall(r"^([^|\s]+)\|([^|\n]+)\|(.*)$", out, re.MULTILINE)
+    if not listed:
+        return None
+    whole = {}
+    degraded = set()
+    for host, state, why in listed:
+        flags = state.lower().split("+")
+        if "drain" in flags or "fail" in flags:
+            whole[host] = why.strip()
+        elif "degraded" in flags:
+            degraded.add(host)
+    return Drains(whole, frozenset(degraded))
+
+
+def drained_gpus(out: str) -> list[tuple[str, int, str]]:
+    """Returns the node, the index and the administrator's reason of each GPU in `scontrol show drainedtres`."""
+    gpus = []
+    for host, ranges, quoted in _DRAINED_GPUS.findall(out):
+        why = quoted.removeprefix('"').removesuffix('"')
+        gpus += [(host, index, why) for index in _indexes(ranges)]
+    return sorted(gpus)
+
+
+def _indexes(ranges: str) -> Iterator[int]:
+    """Expands a list such as `0,2-3`."""
+    for part in ranges.split(","):
+        bounds = part.split("-")
+        yield from range(int(bounds[0]), int(bounds[-1]) + 1)
 
 
 def managed_steps(out: str) -> list[StepView]:

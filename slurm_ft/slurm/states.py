@@ -93,20 +93,20 @@ FLAGS = frozenset(
 """States that are flags on a base state. Text output shows only the flag; --json lists both."""
 
 _BY_NAME_OR_CODE = {name: state for state in STATES for name in (state.code, state.name)}
-_BY_UID = re.compile(r"\bby ([0-9]+)")
+_BY_USER = re.compile(r"\bby (\S+)")
 
 
 @dataclasses.dataclass(frozen=True)
 class StateField:
     """A parsed state field.
 
-    `cancelled_by` is the UID in "CANCELLED by UID". `base` is the state under a flag: while a cancelled job cleans up,
-    `state` is COMPLETING and `base` is CANCELLED.
+    `cancelled_by` is the user in "CANCELLED by USER": a UID, or from Slurm 26.11 on a name. `base` is the state under a
+    flag: while a cancelled job cleans up, `state` is COMPLETING and `base` is CANCELLED.
     """
 
     state: SlurmState
     raw: str
-    cancelled_by: int | None = None
+    cancelled_by: int | str | None = None
     base: SlurmState | None = None
 
     @property
@@ -124,7 +124,7 @@ class StateField:
         """The state's description, including who cancelled the job."""
         if self.cancelled_by is None:
             return self.state.description
-        who = "root" if self.cancelled_by == 0 else f"user {self.cancelled_by}"
+        who = "root" if self.cancelled_by in (0, "root") else f"user {self.cancelled_by}"
         return f"{self.state.description} by {who}"
 
 
@@ -135,8 +135,11 @@ def parse_state(text: str) -> StateField:
     state = _BY_NAME_OR_CODE.get(name.rstrip("+")) or _resolve_truncated(name)
     if state is None:
         return StateField(SlurmState("?", "UNKNOWN", JobPhase.UNKNOWN, f"unknown: {raw}"), raw)
-    by = _BY_UID.search(raw)
-    return StateField(state, raw, int(by[1]) if by else None)
+    by = _BY_USER.search(raw)
+    if by is None:
+        return StateField(state, raw)
+    user = by[1]
+    return StateField(state, raw, int(user) if user.isdecimal() else user)
 
 
 def parse_states(names: Sequence[str]) -> StateField:

@@ -137,6 +137,19 @@ class NoAccounting:
 
 
 @dataclasses.dataclass(frozen=True)
+class Drains:
+    """The nodes that Slurm drains.
+
+    Attributes:
+        whole: Maps each node with the flag DRAIN or FAIL to the administrator's reason.
+        degraded: The other nodes on which GPUs, CPUs or memory are drained, which Slurm can do from 26.11 on.
+    """
+
+    whole: dict[str, str]
+    degraded: frozenset[str]
+
+
+@dataclasses.dataclass(frozen=True)
 class NodeRequest:
     """A job's number of nodes, its --exclude and its --nodelist. `usable` are the nodes in service that suit it."""
 

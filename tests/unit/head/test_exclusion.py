@@ -11,11 +11,11 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.hostlist import expand
 
-GPU = "64 1000 gpu:8"
+GPU = "64|1000|gpu:8|"
 
 
 class Slurm:
-    """A pending job of two nodes. `nodes` maps hostlists to their state and hardware."""
+    """A pending job of two nodes. `nodes` maps hostlists to their two states and hardware."""
 
     def __init__(self, nodes, excluded="", required="", reservation=""):
         self.nodes = nodes
@@ -52,25 +52,27 @@ def lose(folder, slurm, host, hosts=("n1", "n2"), bad_hosts=()):
 @pytest.mark.parametrize(
     ("third", "job", "expected"),
     [
-        (f"allocated|{GPU}", {}, "n2"),
-        (f"idle~|{GPU}", {"excluded": "n9"}, "n[2,9]"),
-        (f"idle|{GPU}", {"reservation": "n[1-3]"}, "n2"),
-        (f"idle|{GPU}", {"reservation": "n[1-2]"}, ""),
-        (f"idle|{GPU}", {"excluded": "n3"}, "n3"),
-        (f"idle|{GPU}", {"required": "n2"}, ""),
-        (f"drained|{GPU}", {}, ""),
-        (f"idle*|{GPU}", {}, ""),
-        ("idle|64 1000 (null)", {}, ""),
+        (f"allocated|allocated|{GPU}", {}, "n2"),
+        (f"idle~|idle+powered_down|{GPU}", {"excluded": "n9"}, "n[2,9]"),
+        (f"idle|idle|{GPU}", {"reservation": "n[1-3]"}, "n2"),
+        (f"idle|idle|{GPU}", {"reservation": "n[1-2]"}, ""),
+        (f"idle|idle|{GPU}", {"excluded": "n3"}, "n3"),
+        (f"idle|idle|{GPU}", {"required": "n2"}, ""),
+        (f"drained|idle+drain|{GPU}", {}, ""),
+        (f"idle*|idle+not_responding|{GPU}", {}, ""),
+        (f"degraded|idle+degraded|{GPU}", {}, ""),
+        (f"mixed-|mixed+degraded+planned|{GPU}", {}, ""),
+        ("idle|idle|64|1000|(null)|", {}, ""),
     ],
 )
-@pytest.mark.parametrize("lost_state", ["down*", "allocated"])
+@pytest.mark.parametrize("lost_state", ["down*|down+not_responding", "allocated|allocated"])
 def test_lost_node_is_excluded_if_another_can_take_its_place(tmp_path, lost_state, third, job, expected):
-    slurm = Slurm({"n1": f"allocated|{GPU}", "n2": f"{lost_state}|{GPU}", "n3": third}, **job)
+    slurm = Slurm({"n1": f"allocated|allocated|{GPU}", "n2": f"{lost_state}|{GPU}", "n3": third}, **job)
     assert lose(tmp_path, slurm, "n2") == expected
 
 
 def test_own_exclusion_is_lifted_when_the_job_needs_the_node_but_not_the_users(tmp_path):
-    slurm = Slurm({"n[1-4]": f"idle|{GPU}"}, excluded="n4")
+    slurm = Slurm({"n[1-4]": f"idle|idle|{GPU}"}, excluded="n4")
     assert lose(tmp_path, slurm, "n2") == "n[2,4]"
     assert lose(tmp_path, slurm, "n3", ("n1", "n3"), bad_hosts=("n2", "n4")) == "n[3-4]"
 

@@ -1,4 +1,4 @@
-"""Parses the output of five Slurm releases, which scripts/dev/record_slurm recorded for the same sequence of jobs."""
+"""Parses the output of six Slurm releases, which scripts/dev/record_slurm recorded for the same sequence of jobs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def jobs_of(release: str, form: str) -> dict[str, JobView]:
 
 
 def test_all_releases_are_recorded() -> None:
-    assert RELEASES == ["22.05", "23.11", "24.11", "25.11", "26.05"]
+    assert RELEASES == ["22.05", "23.11", "24.11", "25.11", "26.05", "26.11"]
 
 
 @pytest.mark.parametrize("form", ["text", "json", "scontrol"])
@@ -136,7 +136,8 @@ def account_of(release: str, form: str) -> list[AccountRow]:
 
 def test_rw01_cancelling_user_is_parsed(release: str) -> None:
     parsed = [row for row in account_of(release, "text") if row.id == "3"]
-    assert [row.state.cancelled_by for row in parsed] == [0]
+    assert [row.state.cancelled_by for row in parsed] == ["root" if release >= "26.11" else 0]
+    assert parsed[0].state.description == "cancelled by root"
 
 
 def test_a_step_is_listed_with_its_name_and_host(release: str) -> None:

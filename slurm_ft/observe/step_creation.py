@@ -12,8 +12,11 @@ from slurm_ft.util.files import read_log
 
 LAUNCHING = "LAUNCHING"
 SRUN_MESSAGE = re.compile(
-    r"^srun: (?:Job \d+ step creation (?:temporarily|still) disabled, retrying \((.+)\)|Step created)", re.M
+    r"^srun: (?:Job \d+ step creation (?:temporarily|still) disabled, retrying \((.+)\)|Step created"
+    r"|StepId=\S+ (?:(queued)|started)$)",
+    re.M,
 )
+"""From Slurm 26.11 on, srun says `queued` and `started` if the resources are busy."""
 LOG_BYTES = 1 << 16
 
 
@@ -34,7 +37,10 @@ def _retry_reason(paths: RunPaths, replica: int) -> str | None:
     if not logs:
         return None
     newest = max(logs, key=lambda path: int(path.stem.partition("_")[2] or 0))
-    reasons = SRUN_MESSAGE.findall(read_log(newest, -LOG_BYTES))
-    if not reasons or not reasons[-1]:  # "Step created" matches with an empty reason
+    messages = SRUN_MESSAGE.findall(read_log(newest, -LOG_BYTES))
+    if not messages:
         return None
-    return str(reasons[-1])
+    reason, queued = messages[-1]  # both are empty once the job step exists
+    if queued:
+        return "it is queued until its resources are free"
+    return str(reason) or None

@@ -295,6 +295,11 @@ def test_pending_job_step_shows_the_reason(tmp_path: Path) -> None:
     )
     paths.step_log(0, 10).write_text(f"{busy}srun: Step created for job 7\n")
     assert with_srun_reasons(status, paths) == status
+    queued = "srun: StepId=4.1 queued\n"  # Slurm 26.11
+    paths.step_log(0, 10).write_text(queued)
+    assert with_srun_reasons(status, paths).replicas[0].reason.endswith("it is queued until its resources are free")
+    paths.step_log(0, 10).write_text(f"{queued}srun: StepId=4.1 started\n")
+    assert with_srun_reasons(status, paths) == status
 
 
 @pytest.mark.parametrize(

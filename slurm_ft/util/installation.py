@@ -15,8 +15,8 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1]
 MANUAL = PACKAGE / "docs"
-NEWEST_PYTHON = (3, 13)
-NEEDS_OLDER_PYTHON = {"torchft": "torchft", "torchtitan": "torchft", "monarch": "Monarch"}
+NEWEST_PYTHON = (3, 14)
+NEEDS_OLDER_PYTHON = {"torchtitan": "torchtitan", "monarch": "Monarch"}
 """For each extra that cannot be installed after NEWEST_PYTHON, the library that has no build for it."""
 
 
@@ -75,5 +75,10 @@ def _requirements(extra: str) -> tuple[str, ...]:
         lines = metadata.requires("slurm-ft") or []
     except metadata.PackageNotFoundError:
         return ()
-    matches = (re.fullmatch(rf"""(.*?) *; *extra == ["']{extra}["']""", line) for line in lines)
-    return tuple(match[1] for match in matches if match)
+    matches = (re.fullmatch(rf"""(.*?) *(?:;|and) *extra == ["']{extra}["']""", line) for line in lines)
+    return tuple(match[1] for match in matches if match and not _is_for_newer_python(match[1]))
+
+
+def _is_for_newer_python(requirement: str) -> bool:
+    oldest = re.search(r"""python_version >= ["']3\.(\d+)""", requirement)
+    return oldest is not None and sys.version_info.minor < int(oldest[1])

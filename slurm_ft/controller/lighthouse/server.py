@@ -74,7 +74,7 @@ def missing_warning(command: Sequence[str], replicas: int, environ: Mapping[str,
 def _torchft_hint() -> str:
     if importlib.util.find_spec("torch") is not None:  # the ranks may use this Python, and then import all of torchft
         return install_hint("torchft")
-    return install_hint("torchft", "--no-deps", "torchft==0.2.0")  # the Lighthouse needs no torch
+    return install_hint("torchft", "--no-deps", "torchft<0.4")  # the Lighthouse needs no torch
 
 
 def _load(path: Path) -> ModuleType:

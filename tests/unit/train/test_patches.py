@@ -2,6 +2,7 @@
 
 import ast
 import re
+import socket
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +13,16 @@ import slurm_ft.train
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.train import notices
 from slurm_ft.train.hooks import ADAPTERS
-from slurm_ft.train.patches import observer, registry, status_page, torch, torchft, versions, wrapping
+from slurm_ft.train.patches import (
+    observer,
+    registry,
+    status_page,
+    torch,
+    torchft,
+    torchft_internals,
+    versions,
+    wrapping,
+)
 
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_FILES = [*TRAIN.glob("patches/**/*.py"), *TRAIN.glob("single_replica/patches/*.py")]
@@ -139,6 +149,43 @@ def test_reconfigure_of_torchft_nightly_is_watched():
     assert group.reconfigure(SimpleNamespace(handles=["a", "b"])) == ("watched", "work")
     with pytest.raises(RuntimeError, match="Lighthouse is too old"):
         group.reconfigure(SimpleNamespace(handles=["", ""]))
+
+
+@pytest.mark.parametrize("attribute", ["_quorum_id", "_uuid"])
+def test_link_test_connects_a_group_of_either_torchft(attribute):
+    group = SimpleNamespace(**{attribute: None}, _pg=None, _create_pg=lambda store, rank, size: (store, rank, size))
+    assert not torchft_internals.was_configured(group)
+    torchft_internals.connect_pair(group, "store", 1, "test-7")
+    assert group._pg == ("store", 1, 2) and torchft_internals.was_configured(group)
+
+
+def test_store_of_torchft_0_3_is_advertised_by_address():
+    module = SimpleNamespace(socket=socket, ProcessGroup=SimpleNamespace(get_reconfigure_handle=print))
+    torchft.patch_store_address(module, lambda: "10.0.0.7")
+    assert module.socket.gethostname() == "10.0.0.7" != socket.gethostname()
+    wrapper = SimpleNamespace(_pg=SimpleNamespace(_rendezvous_store=SimpleNamespace(port=4711)))
+    assert torchft_internals.rendezvous_port(wrapper) == 4711
+
+
+@pytest.mark.parametrize(
+    ("error", "warning"),
+    [
+        ("[gloo/transport/tcp/pair.cc:545] Read error [10.0.0.7]:52: Connection reset by peer.", "([10.0.0.7]:52)"),
+        ("[gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.7]:52. This is", "([10.0.0.7]:52)"),
+        ("[gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 60000ms for recv operation", None),
+    ],
+)
+def test_exit_of_a_peer_is_logged_without_a_traceback(error, warning):
+    warnings = []
+    tracebacks = []
+    logger = SimpleNamespace(warn=warnings.append, exception=tracebacks.append)
+    torchft.log_first_error_only(SimpleNamespace(_logger=logger, errored=lambda: None))
+    try:
+        raise RuntimeError(error)
+    except RuntimeError:
+        logger.exception(error)
+    assert tracebacks == ([] if warning else [error])
+    assert [warning in line for line in warnings] == ([True] if warning else [])
 
 
 def names_in(file):

@@ -27,14 +27,20 @@ def command(hint):
 
 def test_own_environment_gets_the_requirements_of_the_extra():
     assert command(install_hint("metrics")) == [sys.executable, "-m", "pip", "install", "prometheus-client>=0.20"]
-    assert {"torchft==0.2.0", "tokenizers<1"} <= set(command(install_hint("torchtitan")))
+    assert {"torchft<0.4,>=0.2.0", "tokenizers<1"} <= set(command(install_hint("torchtitan")))
     assert command(install_hint("torchft", "--no-deps", "x"))[4:] == ["--no-deps", "x"]
 
 
 def test_python_that_is_too_new_for_an_extra_gets_no_pip_command(monkeypatch):
     monkeypatch.setattr(installation, "NEWEST_PYTHON", (3, 10))
-    assert install_hint("torchtitan").startswith("torchft supports Python only up to 3.10, so install slurm-ft with")
+    assert install_hint("torchtitan").startswith("torchtitan supports Python only up to 3.10, so install slurm-ft")
     assert command(install_hint("top"))[-1] == "textual"
+
+
+def test_new_python_asks_for_a_torchft_that_it_can_load():
+    """If the index has none, pip's error quotes the requirement."""
+    advice = [each for each in command(install_hint("torchft")) if "use Python 3.13 or older" in each]
+    assert [each.partition(";")[0] for each in advice] == ["torchft>=0.3.1"] * (sys.version_info >= (3, 14))
 
 
 def test_environment_without_pip(monkeypatch):

@@ -6,6 +6,7 @@ import pytest
 import replicas
 import train_workers as workers
 
+from slurm_ft.train.patches.versions import find_version
 from tests.support.waiting import WaitTimeout
 
 LONG = 30.0
@@ -15,6 +16,8 @@ SHORT = 3.0
 
 @pytest.mark.parametrize("kind", ["stock", "patched"])
 def test_a_dead_peer_does_not_kill_the_survivor(start_run, kind):
+    if kind == "stock" and find_version("torchft") != "0.2.0":
+        pytest.skip("later versions of torchft survive this without a patch")
     run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     [survivor] = run.start(workers.ddp, kind, False, replica=0)
     run.start(workers.ddp, kind, True, replica=1)

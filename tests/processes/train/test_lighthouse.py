@@ -116,9 +116,10 @@ def test_new_lighthouse_advances_past_earlier_quorum_ids(members: int) -> None:
             quorum_retries=0,
         )  # fmt: skip
         client = torchft.ManagerClient(manager.address(), connect_timeout=quorum_ids.RPC_TIMEOUT)
+        handle = {"reconfigure_handle": ""} if hasattr(torchft.QuorumResult, "reconfigure_handles") else {}
         quorum = client._quorum(
             group_rank=0, step=0, checkpoint_metadata="", shrink_only=False, timeout=quorum_ids.RPC_TIMEOUT,
-            commit_failures=0, init_sync=False,
+            commit_failures=0, init_sync=False, **handle,
         )  # fmt: skip
         manager.shutdown()
         assert (quorum.quorum_id, quorum.replica_ids) == (251, ["r"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import json
 import os
 import signal
 import socket
@@ -385,6 +386,19 @@ def late_store() -> None:
     assert served.get("some/prefix/word") == b"said"
 
 
+def connect(group, port: int, rank: int) -> None:
+    """Connects a torchft process group to one peer, under the prefix `torchft/0` of a store."""
+    if hasattr(group, "configure"):  # torchft 0.2
+        group.configure(f"127.0.0.1:{port}/torchft/0", "replica", rank, 2)
+        return
+    from torchft.process_group import ReconfigureOptions
+
+    own = json.loads(group.get_reconfigure_handle()) | {"store": f"127.0.0.1:{port}"}
+    options = ReconfigureOptions()
+    options.handles = [json.dumps(own if each == rank else own | {"id": "peer"}) for each in range(2)]
+    group.reconfigure(options).wait()
+
+
 def peer_never_connects() -> None:
     """The peer publishes its address and then fails. This rank has the lower address, so gloo has it listen."""
     from concurrent.futures import ThreadPoolExecutor
@@ -400,7 +414,7 @@ def peer_never_connects() -> None:
     options._devices = [ProcessGroupGloo.create_device(hostname="127.0.0.2")]
     options._timeout = timedelta(milliseconds=10)
     with contextlib.suppress(RuntimeError):
-        ProcessGroupGloo(PrefixStore("quorum", store), 1, 2, options)
+        ProcessGroupGloo(PrefixStore("torchft/0", store), 1, 2, options)
 
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     group = torchft.ProcessGroupGloo(timedelta(hours=1))
@@ -408,7 +422,7 @@ def peer_never_connects() -> None:
     watched.store_port = store.port
     watched.on_quorum(["self", "peer"])
     keys = store.num_keys()
-    result = ThreadPoolExecutor().submit(watched.configure, group.configure, f"127.0.0.1:{store.port}/quorum", "", 0, 2)
+    result = ThreadPoolExecutor().submit(watched.configure, connect, group, store.port, 0)
     wait_until(lambda: store.num_keys() > keys)
     watched.aborted = True  # abort_member would also end the setup if it came early enough to break the store
     assert isinstance(result.exception(60), ConnectionAbortedError)
@@ -427,7 +441,7 @@ def half_sent(waits: bool) -> None:
     peer = os.fork()
     group = torchft.ProcessGroupGloo(timeout=limit)
     before = frozenset(open_connections())
-    group.configure(f"127.0.0.1:{store.port}/group", "replica", 0 if peer else 1, 2)
+    connect(group, store.port, 0 if peer else 1)
     data = torch.ones(40_000_000)
     options = BroadcastOptions()
     if not peer:

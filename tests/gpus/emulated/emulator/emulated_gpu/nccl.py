@@ -110,6 +110,7 @@ class Communicator:
 def install(process_group):
     def create(self, store, rank, size):
         self._errored = None
-        return Communicator(store, rank, size, self._quorum_id)
+        quorum = self._uuid if hasattr(self, "_uuid") else self._quorum_id  # the latter in torchft 0.2
+        return Communicator(store, rank, size, quorum)
 
     process_group.ProcessGroupNCCL._create_pg = create

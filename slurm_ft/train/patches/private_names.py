@@ -133,9 +133,20 @@ def missing(table: Mapping[str, str], package: str) -> list[str]:
         if module is None or path.partition(".")[0] != package:
             continue
         owner = getattr(module, class_name, None) if class_name else module
+        if class_name and _has_foreign_constructor(owner):
+            continue
         known = _names_of(owner)
         result += [f"{class_name or path}.{name}" for name in names.split() if known.isdisjoint(name.split("|"))]
     return result
+
+
+def _has_foreign_constructor(owner: Any) -> bool:
+    """Returns whether the program has replaced `__init__`, and so hides the code that sets the attributes."""
+    for base in _namespaces(owner):
+        constructor = inspect.unwrap(vars(base).get("__init__", object.__init__))
+        if inspect.isfunction(constructor) and constructor.__module__ != base.__module__:
+            return True
+    return False
 
 
 @functools.cache

@@ -99,3 +99,12 @@ def test_missing_name_of_a_diagnosis_only_warns(torchft_without, capsys):
     torchft_without("_update_fr_path")
     private_names.check()
     assert "lacks Manager._update_fr_path" in capsys.readouterr().err
+
+
+def test_constructor_that_the_program_has_wrapped_proves_nothing(torchft_without):
+    torchft_without("_commit_failures")
+    assert private_names.missing(NEEDED, "torchft") == ["Manager._commit_failures"]
+    stock = sys.modules["torchft.manager"].Manager.__base__
+    original = stock.__init__
+    stock.__init__ = lambda self: original(self)
+    assert private_names.missing(NEEDED, "torchft") == []

@@ -64,9 +64,9 @@ LAYOUTS = [  # what is trained, what validates, and the rest
     (["test.txt"], [], []),
 ]
 IN_DOUBT = [
-    (["train-0.jsonl", "more.jsonl", "val.jsonl"], r"train-0\.jsonl is named for a split, unlike more\.jsonl\n"),
-    (["emma.txt", "test-drive.txt"], r"test-drive\.txt is named for a split, unlike emma\.txt\n"),
-    (["training-tips/a.txt", *(f"{number}.txt" for number in range(7))], r"4\.txt and 2 more\n"),
+    (["train-0.jsonl", "more.jsonl", "val.jsonl"], r"for more\.jsonl, unlike for train-0\.jsonl\n"),
+    (["emma.txt", "test-drive.txt"], r"for emma\.txt, unlike for test-drive\.txt\n"),
+    (["training-tips/a.txt", *(f"{number}.txt" for number in range(7))], r"4\.txt and 2 more, unlike"),
     (["a.txt", "b.pdf", "c"], r"the format of b\.pdf, c is unknown"),
 ]
 

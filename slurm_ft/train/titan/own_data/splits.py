@@ -72,7 +72,7 @@ def find(path: Path) -> Splits:
         raise UsageError(f"{path} has no training data", FORMATS_HINT)
     unknown = [file for file in splits.train + splits.validation if not file.kind]
     if unknown:
-        hint = f"move away what is not data, or start its name with a dot; otherwise {FORMATS_HINT}"
+        hint = f"move away what is not data, and give data the suffix of its format, such as .txt; {FORMATS_HINT}"
         raise UsageError(f"{path}: the format of {names_of(unknown)} is unknown", hint)
     return splits
 
@@ -215,8 +215,10 @@ def _by_name(folder: Path, files: list[DataFile]) -> Splits:
 
     causes_of_doubt = groups["train"] or may_be_titles
     if unassigned and causes_of_doubt:
-        message = f"{folder}: {causes_of_doubt[0].name} is named for a split, unlike {names_of(unassigned)}"
+        message = f"{folder}: no split is named for {names_of(unassigned)}, unlike for {causes_of_doubt[0].name}"
         hint = "move all files to train on into a subfolder `train`, and the others into `test` or out of the folder"
+        if lookup.is_dir(folder / "train"):
+            hint = f"move those files into `train` or out of the folder, or train on {folder / 'train'} alone"
         raise UsageError(message, hint)
     _warn_of_held_out_names(folder, unassigned)
     train = groups["train"] or unassigned

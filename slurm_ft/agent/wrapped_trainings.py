@@ -44,30 +44,21 @@ class WrappedTrainings:
 
 
 class WrappedPrograms:
-    """Follows the Python programs of a wrapper in which nothing has trained yet.
+    """Follows the Python programs of a wrapper in which nothing was seen to train.
 
-    The training is the last program that imports torch, so that one must succeed, whatever helpers follow it. Without
-    such a program, a crash counts only if no program succeeds: nothing tells a helper from the main program.
+    The main program is the one that comes nearest to a training, and a wrapper may tolerate the failure of the others.
+    Of several that come equally near, one success is enough: nothing tells which of them is only a helper.
     """
 
     def __init__(self) -> None:
-        self._awaited: set[int] = set()  # the ranks whose last program with torch has not succeeded
-        self._crashed: set[int] = set()
-        self._succeeded: set[int] = set()
+        self._reached: dict[int, int] = {}  # by rank, the highest stage of any program
+        self._succeeded: dict[int, int] = {}  # the same for those that have succeeded
 
     def observe(self, rank: int, packet: Packet) -> None:
-        if packet.get("type") != "wrapped_program":
-            return
-        has_succeeded = packet["state"] == "succeeded"
-        if has_succeeded:
-            self._succeeded.add(rank)
-        elif packet["state"] == "crashed":
-            self._crashed.add(rank)
-        if packet["uses_torch"] and has_succeeded:
-            self._awaited.discard(rank)
-        elif packet["uses_torch"]:
-            self._awaited.add(rank)
+        if packet.get("type") == "wrapped_program":
+            stages = self._succeeded if packet["succeeded"] else self._reached
+            stages[rank] = max(packet["stage"], stages.get(rank, 0))
 
     def has_died(self, rank: int) -> bool:
-        """Returns whether the program of a rank was cut short, given that its wrapper has exited."""
-        return rank in self._awaited or rank in self._crashed - self._succeeded
+        """Returns whether the main program of a rank was cut short, given that its wrapper has exited."""
+        return self._reached.get(rank, -1) > self._succeeded.get(rank, -1)

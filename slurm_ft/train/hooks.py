@@ -29,7 +29,7 @@ from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use, sh
 from slurm_ft.train.runtime.monitors import protection, utilization, weights
 from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.stopping import holdings, nccl_errors
-from slurm_ft.train.runtime.stopping.wrapped_training import WrappedTraining, report_program
+from slurm_ft.train.runtime.stopping.wrapped_training import WrappedProgram, WrappedTraining
 from slurm_ft.train.world import wandb_runs
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
@@ -85,7 +85,7 @@ def _announce(channel: progress.Channel) -> None:
     channel.send("attached", wrapped=attachment.wrapped)
     channel.call_on_training(claim)
     if attachment.wrapped:
-        report_program(channel)
+        WrappedProgram(channel).watch()
 
 
 def _watch_training(channel: progress.Channel) -> None:

@@ -39,10 +39,10 @@ class WrappedTraining(_Packet):
 
 
 class WrappedProgram(_Packet):
-    """A Python program behind a wrapper script, which may never train, has reached a state."""
+    """A Python program behind a wrapper script, which may never train, has reached a stage or has ended in it."""
 
-    state: Literal["imported_torch", "crashed", "succeeded"]
-    uses_torch: bool
+    stage: int  # how near it has come to a training: 1 once it has imported torch, and 2 with an optimizer
+    succeeded: bool
 
 
 class Crashed(_Packet):

@@ -84,6 +84,18 @@ def _hook_after_step(module: ModuleType) -> None:
     module.register_optimizer_step_post_hook(hook)
 
 
+@applying("new_optimizers")
+def _hook_new_optimizer(module: ModuleType) -> None:
+    @wrap("new_optimizers", module.Optimizer, "__init__")
+    def init(original: Any, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if not _is_compiling(module.torch):
+            after_new_optimizer.emit()
+
+
+after_new_optimizer: Publisher[Callable[[], None]] = Publisher(
+    _on_import({"torch.optim.optimizer": _hook_new_optimizer})
+)
 _count_steps = _on_import({"torch.optim.optimizer": _hook_before_step})
 before_update: Publisher[Callable[[Any, int], None]] = Publisher(_count_steps)
 """Precedes each `optimizer.step()`, with the optimizer and the number of the training step in this process, from 1."""

@@ -140,6 +140,11 @@ PATCHES = {
         reason="Counts training steps.",
         without="slurm-ft sees no progress unless the program reports it",
     ),
+    "new_optimizers": _torch(
+        target="Optimizer.__init__",
+        reason="Tells a training from the other programs of a wrapper script, before its first update.",
+        without="a wrapper may hide that the training has died at its start",
+    ),
     "saves": _torch(
         target="torch.save, safetensors.torch.serialize_file",
         reason="Observes which checkpoints the program writes.",

@@ -138,8 +138,10 @@ def test_wrapper_cannot_hide_a_failed_training(run, script, attempts):
 
 EARLY = """
 import os, sys
-if sys.argv[1] == "torch":
+if sys.argv[1] != "plain":
     import torch
+if sys.argv[1] == "optimizer":
+    torch.optim.SGD([torch.ones(1)], lr=0.1)
 if os.environ["SLURM_FT_ATTEMPT"] == "1":
     exec(sys.argv[2])
 """
@@ -149,16 +151,18 @@ KILL = "'os.kill(os.getpid(), 9)'"
 @pytest.mark.parametrize(
     ("script", "attempts"),
     [
-        (f"python early.py torch 0; python early.py torch {KILL}; python early.py plain 0", 2),
+        (f"python early.py optimizer {KILL}; python early.py torch 0", 2),
+        (f"python early.py torch {KILL}; python early.py plain 0", 2),
         ("python early.py plain 1/0", 2),
-        ("python early.py torch 1/0; python early.py torch 0; python early.py plain 1/0", 1),
+        ("python early.py plain 1/0; python early.py torch 0; python early.py torch 1/0", 1),
         ("python train.py 0; python early.py torch 1/0", 1),
         (f"python -c 'import torch; 1/0'; python early.py torch {KILL} & wait", 1),
     ],
-    ids=["killed", "without torch", "helpers", "after a training", "test and background"],
+    ids=["with an optimizer", "with torch", "without torch", "helpers", "after a training", "test and background"],
 )
 def test_program_that_dies_before_its_first_update_has_not_finished(run, script, attempts):
-    (run.folder / "torch.py").write_text("")  # only the import counts
+    if "optimizer" not in script:
+        (run.folder / "torch.py").write_text("")  # only the import counts
     (run.folder / "early.py").write_text(EARLY)
     (run.folder / "train.py").write_text(ENDS)
     assert run.start(command=["bash", "-c", f"{script}; echo done"]).ended()[0] == 0

@@ -10,12 +10,14 @@ import os
 import signal
 import sys
 from collections.abc import Callable
-from typing import Literal
 
-from slurm_ft.train.patches import exits
+from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import ending
+
+HAS_TORCH = 1
+HAS_OPTIMIZER = 2
 
 
 class WrappedTraining:
@@ -60,24 +62,37 @@ class WrappedTraining:
         self._channel.flush()
 
 
-def report_program(channel: progress.Channel) -> None:
-    """Reports how this process behind a wrapper ends, in case that is before its first update."""
-    pid = os.getpid()
+class WrappedProgram:
+    """Reports how far a process behind a wrapper comes and how it ends, in case that is before its first update."""
 
-    def report(state: Literal["imported_torch", "crashed", "succeeded"]) -> None:
-        if os.getpid() == pid:
-            channel.send("wrapped_program", state=state, uses_torch="torch" in sys.modules)
-            channel.flush()
+    def __init__(self, channel: progress.Channel) -> None:
+        self._channel = channel
+        self._pid = os.getpid()
+        self._stage = 0
+        self._is_inline = sys.argv[1:2] == ["-c"]  # scripts use these as tests, which may well fail
+        # A shell starts `server &` with SIGINT ignored. The script may end it with a signal, which is no failure.
+        self._is_in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
 
-    _on_success(lambda: report("succeeded"))
-    is_inline = sys.argv[1:2] == ["-c"]  # scripts use these as tests, which may well fail
-    if is_inline:
-        return
-    ending.failed.subscribe(lambda: report("crashed"))
-    # A shell starts `server &` with SIGINT ignored. The script may end it with a signal, which is no failure.
-    is_in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-    if not is_in_background:
-        after_import("torch", lambda _: report("imported_torch"))
+    def watch(self) -> None:
+        _on_success(lambda: self._report(succeeded=True))
+        if not self._is_inline:
+            ending.failed.subscribe(lambda: self._report(succeeded=False))
+        after_import("torch", lambda _: self._reach(HAS_TORCH))
+        observer.after_new_optimizer.subscribe(lambda: self._reach(HAS_OPTIMIZER))
+
+    def _reach(self, stage: int) -> None:
+        """A killed process reports nothing, so it counts as failed from here until it has succeeded."""
+        if stage <= self._stage:
+            return
+        self._stage = stage
+        may_be_helper = stage < HAS_OPTIMIZER and (self._is_inline or self._is_in_background)
+        if not may_be_helper:
+            self._report(succeeded=False)
+
+    def _report(self, succeeded: bool) -> None:
+        if os.getpid() == self._pid:
+            self._channel.send("wrapped_program", stage=self._stage, succeeded=succeeded)
+            self._channel.flush()
 
 
 def _on_success(callback: Callable[[], None]) -> None:

@@ -23,7 +23,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import notes
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.events import Kind
-from slurm_ft.core.protection import Setup, StateDescription, assess, describe_temporary
+from slurm_ft.core.protection import Setup, StateDescription, Statement, assess, describe_temporary
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import State
@@ -54,6 +54,7 @@ class ProtectionTracker:
         self._copies = copies
         self._by_node: dict[tuple[int, int], list[Packet]] = {}
         self._descriptions: Counter[StateDescription] = Counter()  # how many nodes give each
+        self._pattern = ""  # of the script's own checkpoints. Restarted ranks name it only once they have saved again
         self._described_replica: int | None = None  # the first one whose rank 0 has trained
         self._stated: Mapping[str, Any] | None = None  # this session's latest PROTECTION event
         self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
@@ -79,6 +80,7 @@ class ProtectionTracker:
         known = set(self._descriptions)
         self._descriptions += Counter(map(StateDescription.from_json, descriptions))
         self._descriptions -= Counter(map(StateDescription.from_json, previous))
+        self._pattern = max(each.pattern for each in self._descriptions) or self._pattern
         is_first = self._described_replica is None and peer.index == 0
         if is_first:
             self._described_replica = peer.replica
@@ -127,11 +129,14 @@ class ProtectionTracker:
             return
         self._has_heard_all = True
         setup = self._setup(self._described_replica)
-        statement = assess(self._descriptions, setup).to_json()
+        statement = self._assess(setup).to_json()
         if statement != self._stated:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
         self._enforce(setup)
+
+    def _assess(self, setup: Setup) -> Statement:
+        return assess([replace(each, pattern=self._pattern) for each in self._descriptions], setup)
 
     def _enforce(self, setup: Setup) -> None:
         """Stops a run that a preset cannot resume, or that lacks the required protection."""
@@ -143,7 +148,7 @@ class ProtectionTracker:
             self._verify(replace(setup, absent=0))  # a node that is down says nothing about the program
 
     def _verify(self, setup: Setup) -> None:
-        statement = assess(self._descriptions, setup)
+        statement = self._assess(setup)
         settled = [description.settled for description in self._descriptions]
         if statement.protected and any(settled):
             self._must_verify = False

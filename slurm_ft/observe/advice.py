@@ -23,6 +23,10 @@ SUBMITIT_REQUEUE = (
     "unless the job is in the queue again, submit it again. At a time limit, submitit requeues only a function with a "
     "`checkpoint` method, up to max_num_timeout times: see `slurm-ft docs submitit`"
 )
+HOW_TO_KEEP_STEPS = (
+    "a restart has begun the training from scratch: make the program save checkpoints and load the latest at each "
+    "start, or call slurm_ft.train.keep"
+)
 
 
 def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
@@ -42,9 +46,14 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
         _how_to_resume(ledger, status),
         _slow_imports(incidents),
     ]
-    if started_over is None and given_up is None and _has_unexplained_failures(incidents):
-        suggestions.append(_frequent_errors(incidents))
-        suggestions.append(_cost_of_failures(ledger, goodput, status))
+    if started_over is None and given_up is None:
+        is_unexplained = _has_unexplained_failures(incidents)
+        if is_unexplained:
+            suggestions.append(_frequent_errors(incidents))
+        if _lacks_resume(ledger):
+            suggestions.append(HOW_TO_KEEP_STEPS)
+        elif is_unexplained:
+            suggestions.append(_cost_of_failures(ledger, goodput, status))
     return _present(suggestions)[:MAX_ADVICE]
 
 
@@ -65,6 +74,13 @@ def _started_over(ledger: Ledger) -> str | None:
         if key.startswith(STARTED_OVER):
             return text
     return None
+
+
+def _lacks_resume(ledger: Ledger) -> bool:
+    """Returns whether a training has started over, and nothing is known to prevent that the next time."""
+    is_unprotected = ledger.protection is not None and not ledger.protection.get("protected")
+    attempts = (attempt for session in ledger.sessions for attempt in session.attempts.values())
+    return is_unprotected and any(attempt.starts_over for attempt in attempts)
 
 
 def _frequent_errors(incidents: Sequence[Incident]) -> str | None:

@@ -264,6 +264,7 @@ class Ledger:
         step = get_int(event.data, "step")
         if step is not None:
             attempt.samples.append((at, step))
+            attempt.first_step = get_int(event.data, "first_step")
 
     def _record_commit(self, session: SessionLedger, attempt: Attempt | None, event: Event) -> Vote:
         assert event.replica is not None

@@ -278,7 +278,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     rows = [text.cells(columns, values(row, now)) for row in shown_rows(status)]
     output += ["", *text.table(columns, rows, RIGHT), *job_lines(status, len(status.jobs)), ""]
     for job_id, notes in report.resumes:
-        output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
+        heading = f"at the start of job {text.clean(job_id)}:"  # it may have failed to resume
+        output += [heading, *(f"  {text.clean(note)}" for note in notes), ""]
     output += _incident_section(with_shown_incidents(report, alive))
     output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)

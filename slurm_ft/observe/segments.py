@@ -145,30 +145,42 @@ class SegmentCounter:
             return []
         segments = []
         at = attempt.first
+        end = _end(attempt, session)
         last_step = None
-        for t, step in sorted(attempt.samples):
+        for reported_at, step in sorted(attempt.samples):
+            t = min(reported_at, end)  # a hung rank may wake while it is being stopped, which makes no hang useful
             highest = self._highest_steps.get(attempt.replica, -1)
             if last_step is not None and step < last_step:
                 # The script has begun another training, which repeats nothing.
                 last_step = 0
                 highest = 0
                 self._failed_steps.pop(attempt.replica, None)
-            segment = _between_samples(at, t, last_step, step, highest)
+            segment = _between_samples(at, t, last_step, step, highest, attempt.first_step)
             if step != last_step:
                 # If only failures had ended attempts, no more than this would be repeated.
                 failed_at = self._failed_steps.get(attempt.replica, -1)
-                without_plans = _between_samples(at, t, last_step, step, failed_at)
+                without_plans = _between_samples(at, t, last_step, step, failed_at, attempt.first_step)
                 segment = segment._replace(planned=max(0.0, without_plans.fresh - segment.fresh))
             segments.append(segment)
             at = max(at, t)
             last_step = step
             self._highest_steps[attempt.replica] = max(highest, step)
-        return [*segments, Segment(at, _end(attempt, session), fresh=0.0)]
+        return [*segments, Segment(at, end, fresh=0.0)]
 
 
-def _between_samples(start: float, end: float, last_step: int | None, step: int, highest: int) -> Segment:
-    """Returns the segment that leads from `last_step` to `step`. The steps up to `highest` are repeated work."""
-    before = highest if last_step is None else last_step
+def _between_samples(
+    start: float, end: float, last_step: int | None, step: int, highest: int, first_step: int | None
+) -> Segment:
+    """Returns the segment that leads from `last_step` to `step`. The steps up to `highest` are repeated work.
+
+    An attempt's first sample has no `last_step`, and covers the steps from the attempt's `first_step` on.
+    """
+    if last_step is not None:
+        before = last_step
+    elif first_step is not None and first_step <= step:
+        before = first_step - 1
+    else:  # an earlier release has not recorded it, or it belongs to another training
+        before = highest
     gained = step - before
     if gained <= 0:
         return Segment(start, end, fresh=0.0)

@@ -42,11 +42,23 @@ class Attempt:
     """The next attempt has trained, so it is known where that has resumed."""
     votes: list[Vote] = field(default_factory=list)
     samples: list[tuple[float, int]] = field(default_factory=list)
+    first_step: int | None = None
+    """The first training step that it has reported. Its first sample may be many steps later."""
+    source: str | None = None
+    """Where it has said that its state came from. "none" means that it has loaded no checkpoint."""
+    continues_training: bool = False
+    """The attempt before it has trained, and has not finished."""
 
     @property
     def final_votes(self) -> list[Vote]:
         """Its votes, without those that it has retried."""
         return [vote for vote, later in zip_longest(self.votes, self.votes[1:]) if later is None or not later.again]
+
+    @property
+    def starts_over(self) -> bool:
+        """Whether it repeats all that the attempt before it has trained."""
+        begins_with_first_step = self.source is None and self.first_step == 1
+        return self.continues_training and (self.source == "none" or begins_with_first_step)
 
     def record_progress(self, began: float, ended: float | None = None) -> None:
         ended = began if ended is None else ended
@@ -66,6 +78,7 @@ class Attempt:
         """Records a heal, or that this attempt continues exactly where the `previous` one has ended."""
         source = event.data.get("source")
         step = get_int(event.data, "source_step")
+        self.source = source or self.source
         if source == "peer":
             self.healed_at.add(step or 0)
         elif previous is not None:
@@ -78,6 +91,8 @@ class Attempt:
         self.record_progress(occurred_at(event))
         if previous is None:
             return
+        self.source = self.source or event.data.get("source")
+        self.continues_training = previous.first is not None and not previous.succeeded
         previous.is_continued = True
         if previous.checkpointed_at is None:
             previous.checkpointed_at = get_number(event.data, "saved")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -110,10 +111,18 @@ def _counts_from_restart(ledger: Ledger, status: RunStatus) -> bool:
 
 
 def _awaits_resume(ledger: Ledger) -> bool:
-    """Returns whether the latest job has a failure after which no replica has shown where the training continues."""
+    """Returns whether the run has a failure after which no replica has shown where the training continues.
+
+    Only the last job that has trained counts, because a later one had no update to lose.
+    """
+    if not ledger.sessions:
+        return False
+    trained = [session for session in ledger.sessions if session.last_progress is not None]
+    job = trained[-1] if trained else ledger.sessions[-1]
+    until = math.inf if job.ended is None else job.ended  # a lost job has recorded no failure of its own
     return any(
         incident.replica >= 0
-        and incident.failed >= ledger.sessions[-1].started
+        and job.started <= incident.failed <= until
         and incident.outcome in NOT_RESUMED
         and not incident.survivor_commits
         for incident in ledger.incidents.all

@@ -221,3 +221,27 @@ def test_time_basis_counts_attempts_whose_state_was_kept() -> None:
     h.at(9.0, Kind.RUN_ENDED, None, code=143, why="")
     result = goodput(h.sorted())
     assert (result.basis, result.useful, result.lost) == ("time", pytest.approx(4.0 + 3.0), 0.0)
+
+
+def one_step_a_second() -> History:
+    """Returns a run that reports step 1 at 1 s, and step 25 at 25 s."""
+    h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0)
+    for step in (1, 25):
+        h.at(step, Kind.PROGRESS, 0, attempt=1, step=step, first_step=1)
+    return h
+
+
+@pytest.mark.parametrize(("first_step", "repeated"), [(1, 25), (21, 5), (26, 0)])
+def test_steps_repeated_before_the_first_sample_are_lost(first_step: int, repeated: int) -> None:
+    h = one_step_a_second().killed(25, 0, age=0.0).cleared(26, 0).ranks(27, 0, 2, "in place").progressed(30, 0, 2)
+    h.at(30 + repeated + 15, Kind.PROGRESS, 0, attempt=2, step=40, first_step=first_step)
+    result = goodput(h.sorted())
+    assert (result.useful, result.lost) == pytest.approx((24 + 15, repeated))
+
+
+def test_hang_is_not_useful_although_the_rank_wakes_while_it_is_stopped() -> None:
+    h = one_step_a_second().killed(125, 0, age=100.0, hung=True)
+    h.at(126, Kind.PROGRESS, 0, attempt=1, step=26, first_step=1).cleared(127, 0).ranks(128, 0, 2, "in place")
+    h.progressed(130, 0, 2).at(140, Kind.PROGRESS, 0, attempt=2, step=36, first_step=27)
+    result = goodput(h.sorted())
+    assert (result.useful, result.away) == pytest.approx((24 + 10, 105))

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe import report, training
+from slurm_ft.observe.advice import HOW_TO_KEEP_STEPS
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.render import page
@@ -197,3 +198,28 @@ def test_views_end_with_the_statement_of_protection(tmp_path, is_done):
     assert report.lines(report.of_run(paths))[-1] == statement
     html = page.of_run(paths)
     assert html.index(statement) > html.index("Is the run healthy?")
+
+
+@pytest.mark.parametrize(("code", "is_known"), [(0, True), (143, True), (None, False)])
+def test_job_that_is_refused_at_its_start_loses_no_update(code, is_known):
+    history = History(1).launch(0.1, 0).ranks(0.5, 0).joins(0.6, 0).progressed(1, 0).commit(2, 0, 0)
+    if code is not None:
+        history.ended(3, code)
+    history.at(10, Kind.RUN_STARTED, **history.events[0].data | {"job_id": "4712"})
+    history.at(10.1, Kind.NOTE, text="resuming from the checkpoint of step 1", resume=True)
+    history.launch(11, 0, 2).ranks(12, 0, 2).killed(13, 0, 2).ended(14, 93)
+
+    result = report.compute(Ledger(history.sorted()))
+    assert result.training.lost.is_none == is_known
+    assert "at the start of job 4712:" in report.lines(result)
+
+
+@pytest.mark.parametrize(
+    ("source", "first_step", "protected", "is_advised"),
+    [("none", None, False, True), (None, 1, False, True), (None, 21, False, False), ("none", 1, True, False)],
+)
+def test_start_from_scratch_gets_advice_unless_the_run_is_protected(source, first_step, protected, is_advised):
+    history = restarted(trained().at(2, Kind.PROTECTION, protected=protected))
+    history.at(344, Kind.PROGRESSED, 0, attempt=2, source=source)
+    sample(history, 400, 40, attempt=2, first_step=first_step)
+    assert (HOW_TO_KEEP_STEPS in report.compute(Ledger(history.sorted())).advice) == is_advised

@@ -7,10 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
-from slurm_ft.observe.event_text import describe_start
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.event_lines import EventFormatter
-from slurm_ft.observe.event_text import describe_save, describe_source
+from slurm_ft.observe.event_text import describe_save, describe_source, describe_start
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
 from tests.support.histories import History, failed_run, healed_run, write_run

@@ -1,7 +1,6 @@
-"""Lists the private names of torch, torchft and torchtitan that slurm-ft uses, and checks them at the start.
+"""Lists the private names of torch, torchft and torchtitan that slurm-ft uses. Importable without them.
 
-Many are used only after a failure, or read with a default. Without this check, a renamed one would show at the first
-dead link, or not at all. Importable without those packages.
+runtime/guards/libraries.py checks them at the start of a training.
 
 A key is a module, or `module:class`. `a|b` stands for a name that differs between the supported versions.
 """
@@ -14,10 +13,6 @@ import sys
 from collections.abc import Iterator, Mapping
 from types import FunctionType
 from typing import Any
-
-from slurm_ft.train.notices import warn
-from slurm_ft.train.patches.versions import describe_supported, find_version, is_newer
-from slurm_ft.train.runtime.refusal import refuse
 
 FSDP1 = "torch.distributed.fsdp"
 FSDP2 = "torch.distributed.fsdp._fully_shard"
@@ -103,25 +98,6 @@ FOR_DIAGNOSES = {
     "torchft.manager:Manager": "_original_fr_dump_temp_file _update_fr_path",
     "torch._C._distributed_c10d": "_dump_fr_trace",
 }
-
-
-def check() -> None:
-    """Refuses to train if an imported module lacks a name that is needed, and warns of the others.
-
-    torchft is checked in any version, because a source checkout has no reliable one. torch and torchtitan are checked
-    only if they are newer than the supported ones: those have passed the tests, or never had the feature.
-    """
-    for package in ("torchft", "torch", "torchtitan"):
-        if package not in sys.modules or not (package == "torchft" or is_newer(package)):
-            continue
-        subject = f"{package} version {find_version(package)} lacks"
-        if names := missing(FOR_DIAGNOSES, package):
-            warn(f"{package}_names", f"{subject} {', '.join(names)}, so a hang may leave no flight records")
-        if names := missing(NEEDED, package):
-            refuse(
-                f"{subject} {', '.join(names)}, without which slurm-ft cannot recover correctly",
-                f"install a supported version ({describe_supported(package)})",
-            )
 
 
 def missing(table: Mapping[str, str], package: str) -> list[str]:

@@ -9,7 +9,6 @@ import torch
 import torch.distributed
 import torchft
 
-from slurm_ft.train.patches import private_names
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import require
 
@@ -18,9 +17,10 @@ class ManagerBase(torchft.Manager):  # type: ignore[misc]
     """Adds the `on_healed` hook to torchft's Manager, and keeps the file system out of its quorums."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        with applying("quorum_hooks"):
-            private_names.check()
         super().__init__(*args, **kwargs)
+        with applying("quorum_hooks"):
+            require(super(), "_apply_pending_state_dict")
+            require(torchft.manager.ManagerClient, "_quorum")
 
     def on_healed(self) -> None:
         """Called after this rank has loaded a peer's state."""

@@ -29,7 +29,7 @@ from torchft import local_sgd as upstream  # this form works while torchft.local
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches import diloco, private_names
+from slurm_ft.train.patches import diloco
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
@@ -38,6 +38,7 @@ from slurm_ft.train.replicas.later_optimizers import refuse_later_optimizers
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.sync_state import SyncEvent
 from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.guards.libraries import check_libraries
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import local, parameters_of
@@ -163,7 +164,7 @@ class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        private_names.check()
+        check_libraries()
         super().__init__(*args, **kwargs)
         _check_process_group(self)
         _check_fragments(self)
@@ -185,7 +186,7 @@ class LocalSGD(upstream.LocalSGD):  # type: ignore[misc]
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        private_names.check()
+        check_libraries()
         super().__init__(*args, **kwargs)
         _check_process_group(self)
         retry_failed_syncs(self)

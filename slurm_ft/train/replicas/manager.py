@@ -58,6 +58,7 @@ from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.runtime.communication import rendezvous
 from slurm_ft.train.runtime.communication.address import own_address, url_host
+from slurm_ft.train.runtime.guards.libraries import check_libraries
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
 from slurm_ft.train.runtime.stopping import pause
@@ -156,6 +157,7 @@ class Manager(ManagerBase):
         self._timer = work_time.create_timer()
         self._server = DeferredServer()
 
+        check_libraries()
         id_seed = _replica_id_seed(os.environ)
         has_agent = id_seed is not None
         arguments = self._complete_arguments(args, kwargs, has_agent)

@@ -13,13 +13,13 @@ import torch
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches import private_names
 from slurm_ft.train.patches.registry import check_version
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.recovery.candidate import LIVE, SNAPSHOT
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.guards.libraries import check_libraries
 from slurm_ft.train.runtime.keeper_request import request_keeper
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.single_replica.catalog import Catalog
@@ -82,7 +82,7 @@ def keep(
     if every is not None and every < 0:
         raise UsageError(f"`every` is {every}", "pass a positive number of steps, or None")
     automatic.note_keep()
-    private_names.check()
+    check_libraries()
     if has_old_torch():
         check_version("torch")
         mode = "off"

@@ -33,7 +33,7 @@ def test_python_replicas_without_a_lighthouse_get_a_warning(
     assert lighthouse.missing_warning(command, replicas, {}) == ""
     monkeypatch.setattr(lighthouse, "extension_path", lambda: None)
     monkeypatch.setitem(sys.modules, "torch", None)
-    assert ("pip install --no-deps torchft" in lighthouse.missing_warning(command, replicas, {})) is warns
+    assert ("pip install --no-deps 'torchft" in lighthouse.missing_warning(command, replicas, {})) is warns
     assert lighthouse.missing_warning(command, replicas, {"TORCHFT_LIGHTHOUSE": "http://theirs:1"}) == ""
 
 

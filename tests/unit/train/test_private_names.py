@@ -11,6 +11,7 @@ import pytest
 from slurm_ft.train import notices
 from slurm_ft.train.patches import private_names
 from slurm_ft.train.patches.private_names import FOR_DIAGNOSES, NEEDED
+from slurm_ft.train.runtime.guards import libraries
 from tests.unit.train.test_patches import PATCH_FILES, is_private
 
 OF_OTHER_PACKAGES = {"csv_logs", "environ", "exits", "files", "import_hooks", "lightning", "resources", "spawning"}
@@ -83,7 +84,7 @@ def torchft_without(monkeypatch):
     def refuse(cause, hint):
         raise SystemExit(cause)
 
-    monkeypatch.setattr(private_names, "refuse", refuse)
+    monkeypatch.setattr(libraries, "refuse", refuse)
     monkeypatch.setattr(notices, "_warnings", {})
     monkeypatch.setattr(notices, "_forward", None)
     return install
@@ -92,12 +93,12 @@ def torchft_without(monkeypatch):
 def test_missing_name_that_recovery_needs_is_refused(torchft_without):
     torchft_without("_commit_failures")
     with pytest.raises(SystemExit, match=r"lacks Manager\._commit_failures, without which"):
-        private_names.check()
+        libraries.check_libraries()
 
 
 def test_missing_name_of_a_diagnosis_only_warns(torchft_without, capsys):
     torchft_without("_update_fr_path")
-    private_names.check()
+    libraries.check_libraries()
     assert "lacks Manager._update_fr_path" in capsys.readouterr().err
 
 

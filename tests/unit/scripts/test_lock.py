@@ -28,7 +28,8 @@ def required(extras: tuple[str, ...]) -> list[Requirement]:
     lines = setup["options"]["install_requires"].splitlines()
     for extra in extras:
         lines += setup["options.extras_require"][extra].splitlines()
-    return [Requirement(line) for line in lines if line.strip() and not line.startswith("#")]
+    needs = [Requirement(line) for line in lines if line.strip() and not line.startswith("#")]
+    return [need for need in needs if not need.marker or need.marker.evaluate({"python_version": "3.13"})]
 
 
 @pytest.mark.parametrize("need", required(("train", "plots", "monarch", "dev")), ids=str)

@@ -12,7 +12,7 @@ from slurm_ft.controller.detect.drains import drain_reasons
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.slurm.views import NodeRequest
-from tests.unit.slurm.test_recorded import FakeCommands, recorded
+from tests.unit.slurm.recordings import FakeCommands, recorded
 
 HOSTS = expand("node[1-6]")
 

@@ -6,7 +6,6 @@ import importlib.metadata
 import re
 import subprocess
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,15 +17,11 @@ from slurm_ft.slurm.reader import CommandReader, pick
 from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.slurm.views import AccountRow
+from tests.unit.slurm.recordings import RECORDED, FakeCommands, recorded
 
-RECORDED = Path(__file__).parents[2] / "support" / "recorded"
 RELEASES = sorted(path.name for path in RECORDED.iterdir() if path.name[0].isdigit())
 UGLY = 'd\ufffdj\ufffd|vu, "a"\nb'
 NOW = 0.0
-
-
-def recorded(release: str, name: str) -> str:
-    return decode_output((RECORDED / release / f"{name}.out").read_bytes())
 
 
 @pytest.fixture(params=RELEASES)
@@ -149,22 +144,6 @@ def test_a_step_is_listed_with_its_name_and_host(release: str) -> None:
 def test_version(release: str) -> None:
     client = SlurmClient(FakeCommands({("squeue",): recorded(release, "squeue-version").encode()}))
     assert client.version() == tuple(map(int, release.split(".")))
-
-
-class FakeCommands:
-    """Replaces subprocess.run: returns the output registered for the longest matching argv prefix."""
-
-    def __init__(self, answers: dict[tuple[str, ...], bytes], err: bytes = b"", code: int = 0) -> None:
-        self.answers = answers
-        self.err = err
-        self.code = code
-        self.calls: list[Sequence[str]] = []
-
-    def __call__(self, argv: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
-        self.calls.append(argv)
-        fitting = [prefix for prefix in self.answers if tuple(argv[: len(prefix)]) == prefix]
-        out = self.answers[max(fitting, key=len)] if fitting else b""
-        return subprocess.CompletedProcess(argv, self.code, out, self.err)
 
 
 # --- what stands around the output -------------------------------------------------------------------------------

@@ -26,12 +26,15 @@ def test_reports_the_newest_loaded_file(tmp_path, on_load):
     on_load(torch, tracker.record)
     assert (tracker.loaded, tracker.newest_mtime) == (False, None)
     assert torch.load(io.BytesIO(), weights_only=False)[1] is False
-    assert (tracker.loaded, tracker.newest_mtime) == (True, None)
+    assert (tracker.loaded, tracker.newest_mtime) == (None, None)
     for name, written in (("new.pt", 2000.0), ("old.pt", 1000.0)):
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (written, written))
         with open(tmp_path / name, "rb") as file:
             torch.load(file if name == "new.pt" else tmp_path / name)
+    assert (tracker.loaded, tracker.newest_mtime) == (None, 2000.0)
+    tracker.record_resume(tmp_path / "old.pt")
+    torch.load(tmp_path / "old.pt")
     assert (tracker.loaded, tracker.newest_mtime) == (True, 2000.0)
 
 
@@ -49,4 +52,4 @@ def test_failed_load_does_not_count(on_load):
     on_load(torch, tracker.record)
     with pytest.raises(FileNotFoundError):
         torch.load("/no/such/file")
-    assert not tracker.loaded
+    assert tracker.loaded is False

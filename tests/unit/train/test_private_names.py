@@ -4,6 +4,7 @@ import ast
 import importlib
 import re
 import sys
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -12,13 +13,13 @@ from slurm_ft.train import notices
 from slurm_ft.train.patches import private_names
 from slurm_ft.train.patches.private_names import FOR_DIAGNOSES, NEEDED
 from slurm_ft.train.runtime.guards import libraries
-from tests.unit.train.test_patches import PATCH_FILES, is_private
 
+PATCH_FILES = list(Path(private_names.__file__).parents[1].glob("**/patches/**/*.py"))
 OF_OTHER_PACKAGES = {"csv_logs", "environ", "exits", "files", "import_hooks", "lightning", "resources", "spawning"}
 OF_OTHER_PACKAGES |= {"torchdata_internals", "wandb", "registry", "versions", "private_names"}
 OPTIONAL = {
     *("_dynamo", "_FrameAction", "_FrameExecStrategy"),  # for the speed of torch.compile
-    *("_exit", "_getframe"),  # Python's
+    *("_exit", "_getframe", "_replace"),  # Python's
     *("_on_call", "_dtensor", "_quorum_"),  # ours
     "_set_sequence_number_for_group",  # patched only if it exists
     "_sampler",  # Lightning's
@@ -47,7 +48,7 @@ def test_each_private_name_in_use_is_listed():
     listed = set(re.findall(r"\w+", f"{NEEDED} {FOR_DIAGNOSES}".replace(r"\n", " ")))
     files = [file for file in PATCH_FILES if file.stem not in OF_OTHER_PACKAGES]
     files = [file for file in files if not file.match("single_replica/patches/trainer.py")]
-    used = {name for file in files for name in used_names(file) if is_private(name)}
+    used = {name for file in files for name in used_names(file) if re.match("_[A-Za-z]", name)}
     assert used - listed == OPTIONAL
 
 

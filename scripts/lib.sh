@@ -119,9 +119,14 @@ make_venv() {
   # pip would compile bytecode on a single core, and build with the newest setuptools. A pip that predates build
   # constraints ignores the variable.
   PIP_BUILD_CONSTRAINT="file://${constraints// /%20}" "${pip[@]}" --no-compile --editable "${root}[$1]"
+  compile_venv
+  echo "$want" >"$stamp"
+}
+
+# compile_venv: compile the bytecode of the environment's packages on all cores.
+compile_venv() {
   # The packages' own tests are a ninth of the source, and nothing imports them.
   "$venv/bin/python" -m compileall -q -j 0 -x '/site-packages/.*/tests/' "$venv"/lib/python*/site-packages >/dev/null || true
-  echo "$want" >"$stamp"
 }
 
 # with_installed_torch: print the constraints, with torch pinned to the installed version.

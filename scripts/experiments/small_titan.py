@@ -7,9 +7,9 @@ from typing import Any
 from slurm_ft.train.config_registry import for_cpu, llama3_debugmodel
 
 
-def llama3_two_layers() -> Any:
-    config = llama3_debugmodel()
-    config.model_spec.model.layers = config.model_spec.model.layers[:2]
+def llama3_two_layers(seq_len: int = 64) -> Any:
+    config = llama3_debugmodel(seq_len)
+    config.model.layers = config.model.layers[:2]
     return config
 
 
@@ -18,7 +18,7 @@ def llama3_narrow() -> Any:
     from torchtitan.models.llama3 import _build_llama3_layers
 
     config = llama3_debugmodel()
-    model = config.model_spec.model
+    model = config.model
     model.dim = model.tok_embeddings.embedding_dim = model.norm.normalized_shape = model.lm_head.in_features = 64
     model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = 512
     model.enable_weight_tying = True

@@ -26,8 +26,8 @@ def for_cpu(config: Any) -> Any:
     Flex attention has no backward pass on a CPU. bfloat16 and activation checkpointing only slow it down.
     """
     upstream.use_sdpa(upstream.model_config(config))
-    upstream.set_field(config, "training.mixed_precision_param", "float32")
-    setattr(config, upstream.ACTIVATION_CHECKPOINT, None)
+    upstream.set_field(config, "precision.param_dtype", "float32")
+    upstream.set_field(config, "activation_remat", None)
     config.comm.trace_buf_size = 0
     return config
 
@@ -40,9 +40,9 @@ def llama3_debugmodel(seq_len: int = 64) -> Trainer.Config:
     upstream.set_batch_size(config, 2)
     config.training.steps = 60
     config.debug.enable_structured_logging = False
-    upstream.set_field(config, "training.disable_cuda_graphs", True)
+    upstream.set_field(config, "training.disable_accelerator_graphs", True)
     config.debug.seed = SEED
-    upstream.set_field(config, "profiler.enable_profiling", False)
+    upstream.disable_traces(config)
     config.fault_tolerance.num_fragments = 1
     config.comm.train_timeout_seconds = 60
     if not torchtitan_compat.has_accelerator():

@@ -46,6 +46,8 @@ def llama() -> Any:
 
 
 def _record_steps() -> None:
+    from torchtitan.trainer import Trainer as StockTrainer
+
     def train_step(original: Any, trainer: Any, batches: Any) -> None:
         if trainer.step == 1:
             [model] = trainer.model_parts
@@ -55,9 +57,9 @@ def _record_steps() -> None:
 
     recording.place_rank()
     recording.note_calls(TextLoader, "batch", before="load")
-    recording.note_calls(upstream.Trainer, "forward_backward_step", before="pass", after="pass end")
+    recording.note_calls(StockTrainer, "forward_backward_step", before="pass", after="pass end")
     if recording.is_stock():
-        recording.wrap(upstream.Trainer, "train_step", train_step)
+        recording.wrap(StockTrainer, "train_step", train_step)
     else:
         from slurm_ft.train.titan.trainer import Trainer
 

@@ -26,8 +26,8 @@ def config() -> Any:
     narrow(model)
     upstream.use_sdpa(model)
     upstream.set_batch_size(result, 1)
-    setattr(result, upstream.ACTIVATION_CHECKPOINT, None)
-    result.training.mixed_precision_param = "float32"
+    upstream.set_field(result, "activation_remat", None)
+    upstream.set_field(result, "precision.param_dtype", "float32")
     if "SLURM_FT_SOCKET" in os.environ:  # `submit` also loads the config, to check it
         wrap(Trainer, "train", Pacer().train)
     return result
@@ -43,13 +43,13 @@ class Pacer:
         self._rates = Rates(sum(weight.nbytes for weight in self._weights()), self._clock.settings["transfer"])
         self._rates.slow_down_torch()
         self._rates.slow_down_transport(ManagerView(trainer.manager).transport)
-        wrap(trainer, "forward_backward_step", self._run_pass)
+        wrap(trainer.engine, "forward_backward", self._run_pass)
         wrap(trainer.manager, "allreduce", self._all_reduce)
         wrap(trainer, "train_step", self._record_commit)
         original(trainer)
 
     def _weights(self) -> Iterator[torch.Tensor]:
-        return map(local, self._trainer.model_parts[0].parameters())
+        return map(local, self._trainer.engine.model_parts[0].parameters())
 
     def _run_pass(self, original: Any, **batch: Any) -> Any:
         self._clock.start_pass()

@@ -444,7 +444,7 @@ PATCHES = {
         without="TensorBoard shows each attempt as a separate run",
     ),
     "split_step": _torchtitan(
-        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad and MetricsProcessor.reset",
+        target="TrainingEngine.forward_backward, OptimizersContainer.zero_grad and MetricsProcessor.reset",
         reason="Lets `titan` check, average and commit a gradient between the backward pass and the update.",
         without="replicas train different models",
         required=True,

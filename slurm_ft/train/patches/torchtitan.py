@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -43,18 +42,3 @@ def patch_peer_state(module: Any, make_state: Callable[..., Any]) -> None:
             trainer = parts["states" if "states" in parts else "extra_states"]["train_state"]
             state = make_state(parts["model_parts"], parts["optimizers"], parts["lr_schedulers"], trainer)
             manager.register_state_dict_fn("titan", state.load_state_dict, state.state_dict)
-
-
-@applying("token_buffers")
-def patch_token_buffers() -> None:
-    """Makes torchtitan's datasets copy their token buffers into their state.
-
-    A data loader worker pickles the state in another thread, while the dataset appends the next document.
-    """
-    from torchtitan.hf_datasets import text_datasets
-
-    def state_dict(original: Any, self: Any) -> dict[str, Any]:
-        return {key: copy.copy(value) for key, value in original(self).items()}
-
-    for dataset in (text_datasets.HuggingFaceTextDataset, text_datasets.ChatDataset):
-        wrap("token_buffers", dataset, "state_dict")(state_dict)

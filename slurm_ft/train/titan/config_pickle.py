@@ -14,7 +14,10 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.versions import find_version
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-MOVED_MODULES = {"slurm_ft.train.patches.titan.v0_4.attention": "slurm_ft.train.patches.titan.engine.attention"}
+MOVED_MODULES = {
+    "slurm_ft.train.patches.titan.v0_4.attention": "slurm_ft.train.patches.titan.v0_5.attention",
+    "slurm_ft.train.patches.titan.engine.attention": "slurm_ft.train.patches.titan.v0_5.attention",
+}
 """The present names of the modules that the checkpoints of earlier releases refer to."""
 
 

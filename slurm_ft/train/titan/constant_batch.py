@@ -22,7 +22,6 @@ from typing import Any, cast
 
 import torch
 
-from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows, sum_across
 from slurm_ft.train.runtime.progress import report_exact_data
@@ -99,7 +98,7 @@ class ConstantBatch:
             return
         self._gradient.update_streak()  # blames this node if the same data gave a finite gradient on a retry
         self._local.loss.fill_(totals.loss / totals.weight)
-        seed_all(self._seed, "update", step, device=self._trainer.device)
+        seed_all(self._seed, "update", step, device=self._trainer.engine.device)
 
     # -- dividing the micro-batches
 
@@ -123,7 +122,7 @@ class ConstantBatch:
         count = self._data.micro_batches
         ability = Ability.LAST_RESORT if self._gradient.was_nonfinite else Ability.ABLE
         own = MemberStatus(ability, frozenset(held))
-        rows = gather_rows(self._manager, own.row(count), self._trainer.device)
+        rows = gather_rows(self._manager, own.row(count), self._trainer.engine.device)
         if failed_in_any_rank(self._manager, self._trainer.group):
             return None
         shares = assign([MemberStatus.from_row(row) for row in rows], count)
@@ -155,8 +154,8 @@ class ConstantBatch:
 
     def _prepare(self, number: int, batch: dict[str, Any]) -> None:
         """Seeds a pass, and makes it divide its loss by a constant. The real token count is known only at the end."""
-        seed_all(self._seed, "compute", self._trainer.step, number, device=self._trainer.device)
-        tokens = batch[upstream.TOKEN_COUNTS[0]].reshape(-1)[0]
+        seed_all(self._seed, "compute", self._trainer.step, number, device=self._trainer.engine.device)
+        tokens = batch["global_loss_token_counts"].reshape(-1)[0]
         self._gradient.weight = self._gradient.weight + tokens.double() / self._full_tokens
-        for name in upstream.TOKEN_COUNTS:
+        for name in ("global_loss_token_counts", "global_routing_token_counts"):
             batch[name] = batch[name].clamp(min=1) * self._full_tokens // tokens.clamp(min=1)

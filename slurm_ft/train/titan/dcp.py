@@ -115,7 +115,7 @@ class Checkpointer(CheckpointManagerBase):
         rank, ranks = self._trainer.data_parallel
         return f"positions_{rank}_of_{ranks}"
 
-    def dcp_load(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
+    def load_flattened(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
         folder = Path(checkpoint_id)
         if is_save(folder):
             saved = initial_load.load(self._trainer, folder, state_dict.keys(), self.is_loading)
@@ -142,7 +142,7 @@ class Checkpointer(CheckpointManagerBase):
             state[count_key] = b""
         if stamp.KEY in keys:
             state[stamp.KEY] = ""
-        super().dcp_load(state, checkpoint_id, from_hf, from_quantized)
+        super().load_flattened(state, checkpoint_id, from_hf, from_quantized)
         self.loaded_stamp = state.get(stamp.KEY, "")
         if DATA in state:
             self._restore_position(state[DATA], checkpoint_id)
@@ -197,13 +197,13 @@ def _key_of_first_positions(keys: Collection[str]) -> str | None:
 def enabled_checkpointer(trainer: TitanReplica, **changes: Any) -> Checkpointer:
     """Returns a checkpointer for a config that has its own turned off. `changes` replace fields of its section."""
     config = trainer.config
-    adapter = config.model_spec.state_dict_adapter
+    adapter = upstream.state_dict_adapter(config)
     return Checkpointer(
-        dataclasses.replace(config.checkpoint, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
-        model_parts=trainer.model_parts,
-        optimizers=trainer.optimizers,
-        lr_schedulers=trainer.lr_schedulers,
-        sd_adapter=adapter(trainer.model_config, config.hf_assets_path) if adapter else None,
+        dataclasses.replace(config.checkpointer, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
+        model_parts=trainer.engine.model_parts,
+        optimizers=trainer.engine.optim.optimizers,
+        lr_schedulers=trainer.engine.optim.lr_schedulers,
+        sd_adapter=adapter(trainer.engine.model_config, config.hf_assets_path) if adapter else None,
         base_folder=config.dump_folder,
         **upstream.checkpointed(trainer),
     )

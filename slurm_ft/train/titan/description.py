@@ -21,6 +21,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.versions import find_version
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.config_pickle import ConfigPickle
@@ -90,7 +91,7 @@ class Description(NamedTuple):
 
 def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
     """Describes the model of a trainer's config. `resumed` is the run's last checkpoint, if it has one."""
-    initial = config.checkpoint.initial_load_path if config.checkpoint.enable else ""
+    initial = config.checkpointer.initial_load_path if config.checkpointer.enable else ""
     inherited = _assets_of(resumed) or _assets_of(initial)
     assets = _assets_of(config.hf_assets_path)
     if inherited.get("tokenizer.json") in (None, assets.get("tokenizer.json")):  # so its chat template still applies
@@ -100,10 +101,10 @@ def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
         start = json.loads((assets | inherited).get(hf_config.FILE, b"{}"))
         if settings := hf_config.settings_of(config, tokenizer, start):
             assets[hf_config.FILE] = json.dumps(settings).encode()
-        model = ConfigPickle.of((config.model_spec.model, config.model_spec.state_dict_adapter))
+        model = ConfigPickle.of((config.model, upstream.state_dict_adapter(config)))
     except Exception as failure:  # a user's config can contain anything, and must still train
         logger.warning("`slurm-ft export` will not work, because the model cannot be described: %r", failure)
-    return Description(assets, model, config.checkpoint.export_dtype)
+    return Description(assets, model, config.checkpointer.export_dtype)
 
 
 def warn_of_other_torchtitan(resumed: str) -> None:

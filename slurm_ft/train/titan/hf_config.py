@@ -59,7 +59,7 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
     if not any(lookup.glob(folder, "*.safetensors")):
         raise UsageError(f"{folder} has no weights", "download the model's *.safetensors files too")
     config.hf_assets_path = str(folder)
-    upstream.set_field(config, "profiler.enable_profiling", False)
+    upstream.disable_traces(config)
     upstream.start_from(config, str(folder.absolute()))
     return config
 

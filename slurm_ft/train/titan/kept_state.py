@@ -52,7 +52,7 @@ class KeptState:
     def _watch(self) -> None:
         trainer = self._trainer
         kept = self._kept
-        optimizers = trainer.optimizers
+        optimizers = trainer.engine.optim.optimizers
         optimizers.register_step_pre_hook(lambda *_: kept.begin())
         prepend_step_post_hook(optimizers, lambda *_: self._after_inner_step())
         if trainer.sync is not None:
@@ -94,8 +94,8 @@ def _can_have_store(trainer: TitanReplica) -> bool:
 
 def _keep(trainer: TitanReplica) -> optional.Kept:
     return optional.keep(
-        trainer.model_parts,
-        list(trainer.optimizers),
+        trainer.engine.model_parts,
+        list(trainer.engine.optim.optimizers),
         extra={"trainer": _TrainerPart(trainer)},
         manager=trainer.manager,
         sync=trainer.sync,
@@ -135,7 +135,7 @@ class _TrainerPart:
         trainer = self._trainer
         return {
             "step": trainer.step,
-            "tokens": trainer.ntokens_seen,
+            "tokens": trainer.engine.ntokens_seen,
             "committed": trainer.committed_step,
             "first": trainer.step_offset,
             "loader": trainer.dataloader.state_dict(),
@@ -145,7 +145,7 @@ class _TrainerPart:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         trainer.step = state["step"]
-        trainer.ntokens_seen = state["tokens"]
+        trainer.engine.ntokens_seen = state["tokens"]
         trainer.committed_step = state["committed"]
         trainer.step_offset = state["first"]
         trainer.dataloader.load_state_dict(state["loader"])

@@ -49,7 +49,7 @@ class CheckpointLoader:
     def __init__(self, trainer: TitanReplica, rollback: Rollback, conditions: dict[str, str]) -> None:
         """`conditions` are the data and the settings with which this start trains (verification.py)."""
         self._trainer = trainer
-        self._config = trainer.config.checkpoint
+        self._config = trainer.config.checkpointer
         self._info = trainer.info
         self._rollback = rollback
         self._conditions = conditions
@@ -98,7 +98,7 @@ class CheckpointLoader:
         if last and last.path:
             points.append(_checkpoint(last.step, last.path))
         if self._config.enable:
-            points.append(_checkpoint(self._trainer.checkpointer.newest_step()))
+            points.append(_checkpoint(self._trainer.engine.checkpointer.newest_step()))
         debug(f"checkpoints: {[describe(each) for each in points]}; step -1 stands for the initial weights")
         return resume.newest(points) or _checkpoint(INITIAL_WEIGHTS)
 
@@ -111,7 +111,7 @@ class CheckpointLoader:
             if saves.is_complete(folder, self._info.ranks):
                 points.append(_checkpoint(step, str(folder)))
         if self._config.enable:
-            points.append(_checkpoint(self._trainer.checkpointer.newest_step(before=point.step)))
+            points.append(_checkpoint(self._trainer.engine.checkpointer.newest_step(before=point.step)))
         return resume.newest((older for older in points if older.step < point.step), not_before=1)
 
     # -- loading
@@ -163,7 +163,7 @@ class CheckpointLoader:
 
     def _load_dcp(self, point: Candidate, excluded: list[str]) -> _Loaded | None:
         trainer = self._trainer
-        checkpointer = trainer.checkpointer if self._config.enable else enabled_checkpointer(trainer)
+        checkpointer = trainer.engine.checkpointer if self._config.enable else enabled_checkpointer(trainer)
         checkpointer.exclude_from_loading = excluded
         path = point.path or checkpointer.path_of(point.step)
         if point.step == INITIAL_WEIGHTS:

@@ -34,7 +34,7 @@ class LocalStep:
     def __init__(self, trainer: TitanReplica, train_step: Callable[[Iterator[Any]], None]) -> None:
         self._trainer = trainer
         self._split = SplitStep(trainer, train_step)
-        self._model = torch.nn.ModuleList(trainer.model_parts)
+        self._model = torch.nn.ModuleList(trainer.engine.model_parts)
         self._buffers = StepBuffers(self._model)
         self.culprit = False
         self.streak = NonFiniteStreak()
@@ -49,13 +49,13 @@ class LocalStep:
         self.replay.begin(may_replay)
         self._split.begin()
         self._buffers.before = self._buffers.copy()
-        self._tokens = self._trainer.ntokens_seen
+        self._tokens = self._trainer.engine.ntokens_seen
         self._clear()
 
     def _clear(self) -> None:
-        self._trainer.optimizers.zero_grad(set_to_none=True)
+        self._trainer.engine.optim.optimizers.zero_grad(set_to_none=True)
         self._split.forget_passes()
-        self.loss = torch.zeros((), device=self._trainer.device)
+        self.loss = torch.zeros((), device=self._trainer.engine.device)
 
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None = None) -> None:
         """Adds `passes` forward and backward passes to the gradient. A mismatch in their replay leaves no gradient."""
@@ -70,7 +70,7 @@ class LocalStep:
         """Undoes all passes since `begin`."""
         self._clear()
         self._buffers.assign(self._buffers.before)
-        self._trainer.ntokens_seen = self._tokens
+        self._trainer.engine.ntokens_seen = self._tokens
         for count in self.expert_counts:
             count.zero_()
 
@@ -82,7 +82,7 @@ class LocalStep:
         """Reads the batches of the next step, which has as many passes as this one. That moves no data position."""
         trainer = self._trainer
         if trainer.step < trainer.config.training.steps:
-            trainer.dataloader.read_ahead(passes * trainer.num_pipeline_parallel_microbatches)
+            trainer.dataloader.read_ahead(passes * trainer.num_pp_microbatches)
 
     def apply(self) -> None:
         """Clips and applies the gradient, and logs `loss`."""
@@ -97,7 +97,7 @@ class LocalStep:
         trainer = self._trainer
         loss_is_finite = all_finite(self.loss)
         if gradients is None:
-            gradients = [parameter.grad for parameter in parameters_of(trainer.optimizers)]
+            gradients = [parameter.grad for parameter in parameters_of(trainer.engine.optim.optimizers)]
         finite = loss_is_finite and all_finite(self._buffers.live(), allow_inf=True)
         norm = _sum_of_norms(gradients) / weight if finite else torch.inf
         if sum(trainer.group.gather(norm)) <= MAX_GRADIENT_NORM:  # false for NaN
@@ -110,7 +110,7 @@ class LocalStep:
     def _may_be_origin(self, loss_is_finite: bool) -> bool:
         """Returns whether a non-finite gradient may have begun in this rank. Only another rank's loss can clear it."""
         # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
-        if self._trainer.parallel_dims.pp_enabled:
+        if self._trainer.engine.parallelism_context.pp_enabled:
             return True
         if self._trainer.group.any(not loss_is_finite):
             return not loss_is_finite
@@ -118,7 +118,7 @@ class LocalStep:
 
     def is_finite_on_device(self, norms: list[torch.Tensor], weight: float | torch.Tensor) -> torch.Tensor:
         """Returns a flag that, if all ranks set it, implies `is_finite(norms, weight)`. It waits for nothing."""
-        device = self._trainer.device
+        device = self._trainer.engine.device
         if isinstance(weight, torch.Tensor):
             weight = weight.masked_fill(weight == 0, 1.0)
         norm = torch.stack([self.loss.new_zeros(()), *norms]).sum() / weight
@@ -127,7 +127,7 @@ class LocalStep:
         return torch.stack([flag.to(device) for flag in flags]).all()
 
     def has_finite_weights(self) -> bool:
-        return not self._trainer.group.any(not all_finite(parameters_of(self._trainer.optimizers)))
+        return not self._trainer.group.any(not all_finite(parameters_of(self._trainer.engine.optim.optimizers)))
 
     def count_nonfinite(self, blame: bool = True) -> None:
         """Counts a training step with a non-finite gradient. Raises FloatingPointError after too many in a row."""
@@ -164,9 +164,10 @@ class LocalStep:
             self.count_nonfinite()
         if self.streak.length >= trainer.interval and trainer.manager is not None:
             trainer.manager.contributes = False
-        if trainer.config.checkpoint.enable:
-            trainer.checkpointer.maybe_wait_for_staging()
-        trainer.optimizers.step()  # without gradients it only runs the hooks, which count the step and synchronize
+        if trainer.config.checkpointer.enable:
+            trainer.engine.checkpointer.maybe_wait_for_staging()
+        # Without gradients this only runs the hooks, which count the step and synchronize.
+        trainer.engine.optim.optimizers.step()
         trainer.set_schedules(trainer.step)
 
 

@@ -25,7 +25,7 @@ RETRY_DELAY = 60.0
 CLOSE_TIMEOUT = 60.0
 
 
-class Metrics(upstream.MetricsProcessor):  # type: ignore[misc]
+class Metrics(upstream.OwnLoggers, upstream.metrics.MetricsProcessor):  # type: ignore[misc]
     """Writes the metrics of all attempts to one directory.
 
     torchtitan creates a directory per start, which TensorBoard shows as separate runs.

@@ -96,8 +96,8 @@ class PerStep:
         self._trainer = trainer
         self._manager = manager
         self._local = local
-        parameters = parameters_of(trainer.optimizers)
-        self._averager = GradientAverager(manager, trainer.device, parameters, trainer.overlappable_units())
+        parameters = parameters_of(trainer.engine.optim.optimizers)
+        self._averager = GradientAverager(manager, trainer.engine.device, parameters, trainer.overlappable_units())
         self._members = Members(trainer, manager)
         self._gradient = OwnGradient(trainer, local, invalidate)
         self._tally = Tally(trainer, manager, local, self._gradient, self._averager)
@@ -190,7 +190,7 @@ class PerStep:
 
     def _sum_expert_counts(self) -> None:
         if counts := self._local.expert_counts:
-            own = flatten([count.to(self._trainer.device, torch.float64) for count in counts])
+            own = flatten([count.to(self._trainer.engine.device, torch.float64) for count in counts])
             unflatten_into(sum_across(self._manager, own), counts)
 
     def _update(self, totals: Totals) -> None:

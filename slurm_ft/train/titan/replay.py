@@ -75,7 +75,7 @@ class Replay:
 
         The replayer zeroes the gradients, which with `--constant-batch` may hold earlier micro-batches.
         """
-        parameters = parameters_of(self._trainer.optimizers)
+        parameters = parameters_of(self._trainer.engine.optim.optimizers)
         earlier = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
         for parameter in earlier:
             parameter.grad = None

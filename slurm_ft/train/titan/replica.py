@@ -22,7 +22,6 @@ from torchtitan.config import Configurable
 from slurm_ft.train.patches.datasets import patch_streaming_state
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torch_internals import fsdp_unit_parameters
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.runtime.communication.collectives import ReplicaGroup, new_group
@@ -94,7 +93,7 @@ def _stored_name(loader: Any) -> str:
     return f"{component_class(loader).__name__}({upstream.dataset_name(loader)})"
 
 
-class TitanReplica(upstream.Trainer):  # type: ignore[misc]
+class TitanReplica(upstream.Trainer):
     """The model, the data and the step counters of this rank. Only the training thread changes them.
 
     Attributes:
@@ -129,14 +128,13 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         """Builds the stock trainer, and prepares its loader, its model and its optimizers for replication."""
         self._build_stock_trainer(config)
         self._configure_loader(config)
-        if self.parallel_dims.pp_enabled:
-            accept_microbatches(self.pp_schedule)
         if not torchtitan_compat.has_accelerator():
             for module in self.fsdp_modules():
                 module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
-        for optimizer in self.optimizers:
+        optim = self.engine.optim
+        for optimizer in optim.optimizers:
             create_optimizer_state(optimizer)
-        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+        self.state = TitanState(self.engine.model_parts, optim.optimizers, optim.lr_schedulers, self)
 
     def _build_stock_trainer(self, config: Any) -> None:
         """Builds the stock trainer with this replica's share of the data and of the global batch."""
@@ -161,34 +159,33 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
         if isinstance(self.dataloader, MicroBatchLoader):
             has_global_batch = getattr(config.training, upstream.GLOBAL_BATCH) > 0
             micro_batches = self.gradient_accumulation_steps if has_global_batch else 0
-            self.dataloader.configure(micro_batches, self.num_pipeline_parallel_microbatches)
+            self.dataloader.configure(micro_batches, self.num_pp_microbatches)
             self.gradient_accumulation_steps = max(micro_batches // self.replicas, 1)
-        unit = upstream.seq_len(config) if upstream.BATCH_UNIT == "sequences" else 1
-        pass_tokens = upstream.local_batch(config) * unit * self.data_parallel[1]
-        self.dataloader.batch_tokens = pass_tokens // self.num_pipeline_parallel_microbatches
+        pass_tokens = upstream.local_tokens(config) * self.data_parallel[1]
+        self.dataloader.batch_tokens = pass_tokens // self.num_pp_microbatches
         self.dataloader.plan_start = 0, 0, self.step_tokens
 
-    def init_distributed(self) -> Any:
-        dimensions = super().init_distributed()
+    def on_process_group(self) -> None:
         self.ft_manager = self.config.fault_tolerance.build()
         self.group = new_group(STORAGE_TIMEOUT)
         self.group.barrier()  # connects before any quorum, whose abort closes the connections that opened with it
         report_phase("joined")
-        return dimensions
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)
         self.steps_to_replay = upstream.replayed_steps(self.config)
 
     def fsdp_modules(self) -> list[FSDPModule]:
-        return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+        modules = (module for part in self.engine.model_parts for module in part.modules())
+        return [module for module in modules if isinstance(module, FSDPModule)]
 
     def overlappable_units(self) -> list[list[Any]]:
         """Returns the parameters of each FSDP unit whose gradients can cross replicas during a backward pass."""
         # A pipeline runs an extra backward pass to infer shapes. An offloaded gradient has left the GPU by then.
-        if self.parallel_dims.pp_enabled or upstream.get_field(self.config, "training.enable_cpu_offload"):
+        is_offloaded = upstream.get_field(self.config, "parallelism.fsdp_enable_cpu_offloading")
+        if self.engine.parallelism_context.pp_enabled or is_offloaded:
             return []
-        return [unit for part in self.model_parts for unit in fsdp_unit_parameters(part)]
+        return [unit for part in self.engine.model_parts for unit in fsdp_unit_parameters(part)]
 
     def heal_count(self) -> int:
         return self.manager.heals if self.manager else 0
@@ -199,7 +196,7 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
 
     @property
     def batches_per_step(self) -> int:
-        return int(self.gradient_accumulation_steps * self.num_pipeline_parallel_microbatches)
+        return int(self.gradient_accumulation_steps * self.num_pp_microbatches)
 
     @property
     def step_tokens(self) -> int:
@@ -223,9 +220,9 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
     @property
     def data_parallel(self) -> tuple[int, int]:
         """The data-parallel rank and degree inside the replica."""
-        if not self.parallel_dims.dp_enabled:
+        if not self.engine.parallelism_context.dp_enabled:
             return 0, 1
-        mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
+        mesh = self.engine.parallelism_context.get_mesh(upstream.DATA_MESH)
         return mesh.get_local_rank(), mesh.size()
 
     def outlook(self) -> Outlook:
@@ -259,7 +256,8 @@ class TitanReplica(upstream.Trainer):  # type: ignore[misc]
 
     def set_schedules(self, step: int) -> None:
         """Sets the learning rates and their schedules to those after this training step."""
-        self.lr_schedulers.load_state_dict({"last_epoch": step})
-        for schedule in self.lr_schedulers:
+        schedules = self.engine.optim.lr_schedulers
+        schedules.load_state_dict({"last_epoch": step})
+        for schedule in schedules:
             for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):
                 group["lr"] = rate

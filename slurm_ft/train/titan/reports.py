@@ -49,9 +49,11 @@ class Reports:
         """Wraps torchtitan's `log`: keeps the loss for the next report, and logs only what belongs in the curves."""
         trainer = self._trainer
         loss = float(global_avg_loss)
-        if trainer.parallel_dims.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
-            own = torch.tensor(loss * trainer.pp_has_last_stage, device=trainer.device)
-            loss = float(dist_utils.dist_sum(own, trainer.parallel_dims.get_mesh("pp")))
+        engine = trainer.engine
+        parallelism = engine.parallelism_context
+        if parallelism.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
+            own = torch.tensor(loss * engine.pp_has_last_stage, device=engine.device)
+            loss = float(dist_utils.dist_sum(own, parallelism.get_mesh("pp")))
         if trainer.heal_count() > trainer.heals_seen:
             logger.info("healed from a peer at step %d", step)
             return  # this loss belongs to the weights that the heal replaced
@@ -69,7 +71,7 @@ class Reports:
         self._logged_quorum = ManagerView(trainer.manager).quorum_id
         states = trainer.state.weights()
         total = sum(float(tensor.double().sum()) for state in states for tensor in state.values())
-        rate = trainer.lr_schedulers.schedulers[0].get_last_lr()[0]
+        rate = trainer.engine.optim.lr_schedulers.schedulers[0].get_last_lr()[0]
         text = "quorum %d: step %d committed, learning rate %.6g, sum of weights %.9f"
         logger.info(text, self._logged_quorum, trainer.step, rate, total)
 

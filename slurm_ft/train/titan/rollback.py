@@ -23,7 +23,7 @@ class Rollback:
     """Records the first start of this command line, as the time of a marker file."""
 
     def __init__(self, trainer: TitanReplica) -> None:
-        config = trainer.config.checkpoint
+        config = trainer.config.checkpointer
         self._trainer = trainer
         command = repr((sys.argv[1:], config.load_step, config.exclude_from_loading))
         self._marker = trainer.info.titan_folder / "commands" / f"{zlib.crc32(command.encode()):08x}"

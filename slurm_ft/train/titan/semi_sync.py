@@ -19,6 +19,7 @@ import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede tor
 import torch
 from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.replicas.local_sgd import retry_failed_syncs
 from slurm_ft.train.state.shards import parameters_of
@@ -29,11 +30,11 @@ from slurm_ft.train.titan.replica import TitanReplica
 def connect(trainer: TitanReplica) -> Any:
     """Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
     tolerance = trainer.config.fault_tolerance
-    parts = trainer.model_parts
+    parts = trainer.engine.model_parts
     if trainer.manager is None or tolerance.semi_sync_method is None:
         return contextlib.nullcontext()
     # A split by layer would leave a pipeline stage with empty fragments.
-    by_module = None if trainer.parallel_dims.pp_enabled else trainer.config.model_spec.fragment_fn
+    by_module = None if trainer.engine.parallelism_context.pp_enabled else upstream.fragment_function(trainer.config)
     model = parts[0] if len(parts) == 1 else torch.nn.ModuleList(parts)
     if tolerance.semi_sync_method.lower() == "local_sgd":
         model = Fragment(model, taken=set())  # frozen weights may have 16 bits, in which their average would drift
@@ -41,8 +42,8 @@ def connect(trainer: TitanReplica) -> Any:
         tolerance,
         ft_manager=trainer.ft_manager,
         model=model,
-        n_layers=len(getattr(trainer.model_config, "layers", ())),
-        optimizer=trainer.optimizers,
+        n_layers=len(getattr(trainer.engine.model_config, "layers", ())),
+        optimizer=trainer.engine.optim.optimizers,
         fragment_fn=partial(split, by_module),
     )
     retry_failed_syncs(sync)

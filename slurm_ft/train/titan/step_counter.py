@@ -107,7 +107,7 @@ class StepCounter:
         """Runs the pending sync step instead of a training step."""
         trainer = self._trainer
         self._is_sync_pending = False
-        SyncView(trainer.sync).step_hook(trainer.optimizers, (), {})
+        SyncView(trainer.sync).step_hook(trainer.engine.optim.optimizers, (), {})
         trainer.set_schedules(trainer.step)
         self.note_heals()
 
@@ -118,7 +118,7 @@ class StepCounter:
         if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
             sync.skip_to_sync()
         while not self.has_voted:
-            sync.step_hook(trainer.optimizers, (), {})
+            sync.step_hook(trainer.engine.optim.optimizers, (), {})
 
     def follow_commit(self, all_restarted: bool) -> None:
         """Moves to the step at which the replicas of this commit continue."""

@@ -161,7 +161,7 @@ class Tally:
         """Returns the numbers that this replica adds to a tally, on the device."""
         scalars = [nonfinite, self._gradient.weight, self._local.loss]  # they may be on the device already
         numbers = [*(0.0 for _ in scalars), self._local.replay.has_mismatch, *self._averager.used(), *extra]
-        term = torch.tensor(numbers, dtype=torch.float64, device=self._trainer.device)
+        term = torch.tensor(numbers, dtype=torch.float64, device=self._trainer.engine.device)
         for index, value in enumerate(scalars):
             term[index].fill_(value)
         return term

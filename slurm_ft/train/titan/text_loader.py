@@ -20,7 +20,7 @@ from slurm_ft.util import lookup
 from slurm_ft.util.text_files import read_text_file
 
 
-class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
+class TextLoader(upstream.BaseDataLoader):
     """Yields batches that depend only on the seed, the batch number and the rank.
 
     `dataset_path` is a file or a directory of .txt files, or of .jsonl or .json files with one {"text": ...} object per
@@ -29,7 +29,7 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(upstream.BaseDataLoader.Config):  # type: ignore[misc]
+    class Config(upstream.BaseDataLoader.Config):
         seed: int = 42
         infinite: ClassVar[bool] = True
 

@@ -90,7 +90,7 @@ class Trainer(TitanReplica):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(upstream.Trainer.Config):  # type: ignore[misc]
+    class Config(upstream.Trainer.Config):
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
     # These need torchft's DiLoCo or LocalSGD, so `_connect` creates them.
@@ -108,7 +108,10 @@ class Trainer(TitanReplica):
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
             ManagerView(self.manager).transport.frozen_tensors = self.state.frozen_shards
-            self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
+            engine = self.engine
+            self.manager.attach(
+                engine.model_parts, self.dataloader, engine.device, self._contribution, lambda: self.step
+            )
         self._storage = TitanStorage(self)
         self._early_syncs = EarlySyncs(self, self._step_counter, self._storage)
         upstream.wrap_metrics_log(self.metrics_processor, self._reports.log_metrics)
@@ -179,10 +182,9 @@ class Trainer(TitanReplica):
 
     def _loop(self, profiler: Any) -> bool:
         """Runs the training loop. Returns whether this replica holds the final model."""
-        batches = self.batch_generator(self.dataloader)
+        batches = self.microbatch_generator(self.dataloader)
         while self.should_continue_training():
             self._step_counter.enter_step()
-            self.gc_handler.run(self.step)
             try:
                 self._train_or_repeat_sync(batches)
             except TornStateError:
@@ -320,14 +322,14 @@ class Trainer(TitanReplica):
             # These collectives queue behind those between replicas, so one hung peer would end all healthy ranks.
             timeout = max(timeout, STORAGE_TIMEOUT)
             logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
-        dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
+        dist_utils.set_pg_timeouts(timeout, self.engine.parallelism_context)
 
     def _validate_if_due(self) -> None:
         if not upstream.validates(self.config):
             return
         if any(map(self.validator.should_validate, self._step_counter.last_interval)):
             report_phase("eval")
-            self.validator.validate(self.model_parts, self.step)
+            self.validator.validate(self.engine.model_parts, self.step)
             for module in self.fsdp_modules():
                 module.reshard()  # without a backward pass some stay gathered, and peers and checkpoints need shards
             report_phase("train")

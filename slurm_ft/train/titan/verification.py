@@ -22,7 +22,7 @@ OUTER = "optimizer.outer."
 
 def parameter_names(trainer: TitanReplica) -> dict[torch.Tensor, str]:
     """Returns names that depend neither on activation checkpointing nor on the pipeline's stages."""
-    parameters = (item for part in trainer.model_parts for item in part.named_parameters())
+    parameters = (item for part in trainer.engine.model_parts for item in part.named_parameters())
     return {parameter: upstream.canonical_fqn(name) for name, parameter in parameters}
 
 

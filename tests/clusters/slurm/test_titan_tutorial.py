@@ -12,6 +12,7 @@ import pytest
 import slurm_ft.train
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
+from slurm_ft.train.patches.versions import find_version
 from tests.processes.train import narrow_llama
 from tests.support.requirements import needs_torchft
 
@@ -27,6 +28,9 @@ def documented_command(tokenizer):
     arguments = shlex.split(line.replace("--run-dir runs/llama", ""))
     config = arguments.index("llama3_8b_tiny")
     arguments[config] = "narrow_llama:paced_llama3_8b_tiny"
+    if not find_version("torchtitan").startswith("0.3."):
+        arguments[config] = "narrow_llama:paced_and_validated"
+        arguments.remove("--validator.enable")
     arguments.insert(config + 1, f"--tokenizer-path={tokenizer}")
     return [f"--env=PYTHONPATH={narrow_llama.FOLDER}", *arguments, "--training.mixed_precision_param", "float32"]
 

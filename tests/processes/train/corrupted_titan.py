@@ -43,7 +43,7 @@ def _corrupt(trainer):
     def on_forward(module, inputs, output):
         output.register_hook(on_gradient)
 
-    trainer.model_parts[0].tok_embeddings.register_forward_hook(on_forward)
+    trainer.engine.model_parts[0].tok_embeddings.register_forward_hook(on_forward)
 
 
 def config():

@@ -250,6 +250,7 @@ def assert_other_versions_work_or_are_named():
     import pytest
 
     from slurm_ft.errors import UsageError
+    from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
     from slurm_ft.train.titan.description import Description
 
@@ -261,12 +262,12 @@ def assert_other_versions_work_or_are_named():
             stored(pickled).build()
         return refusal.value.hint
 
-    spec = titan_workers._config("--config", "titan_workers:llama").model_spec
-    stock = ConfigPickle.of((spec.model, spec.state_dict_adapter))
+    config = titan_workers._config("--config", "titan_workers:llama")
+    stock = ConfigPickle.of((config.model, upstream.state_dict_adapter(config)))
     model, _ = stored(stock._replace(versions={"Python": "3.9"})).build()
     assert len(model.layers) == 2
 
-    with_code = ConfigPickle.of((spec.model, lambda *_: "adapter"))
+    with_code = ConfigPickle.of((config.model, lambda *_: "adapter"))
     assert stored(with_code).build()[1] == "adapter"
     assert "Python 3.9" in hint(with_code._replace(versions={"Python": "3.9"}))
 

@@ -57,10 +57,15 @@ def tied():
 
 
 def lora():
+    config = titan_workers.llama()
+    if titan_workers.HAS_PRECISION:
+        from torchtitan.config.transform import LoRATransform, apply_transforms
+
+        return apply_transforms(config, [LoRATransform(rank=8, alpha=16.0, target_modules=["wo", "w2"])])
+
     from torchtitan.components.lora import LoRAConverter
     from torchtitan.models.llama3 import model_registry
 
-    config = titan_workers.llama()
     config.model_spec = model_registry("debugmodel", converters=[LoRAConverter.Config(target_modules=["wo", "w2"])])
     config.model_spec.model.layers = config.model_spec.model.layers[:2]
     return config
@@ -191,5 +196,5 @@ def recipe():
     config = upstream.load_config(find_config(os.environ["RECIPE"]), 16)
     model = upstream.model_config(config)
     model.layers = model.layers[: int(os.environ["LAYERS"])]
-    upstream.set_field(config, "training.mixed_precision_param", "float32")  # most CPUs emulate bfloat16
+    upstream.set_field(config, "precision.param_dtype", "float32")  # most CPUs emulate bfloat16
     return config

@@ -74,3 +74,12 @@ def paced_debugmodel(seq_len=16):
 def paced_llama3_8b_tiny(seq_len=32):
     _pace_steps()
     return llama3_8b_tiny(seq_len)
+
+
+def paced_and_validated(seq_len=32):
+    """From torchtitan 0.4 on, only a config function can turn validation on."""
+    from torchtitan.components.validator import Validator
+
+    config = paced_llama3_8b_tiny(seq_len)
+    config.validator = Validator.Config(steps=8, dataloader=config.dataloader)
+    return config

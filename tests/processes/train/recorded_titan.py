@@ -17,7 +17,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.titan.trainer import Trainer
 
 WRAPPER = "_checkpoint_wrapped_module."
-HAS_ENGINE = upstream.__name__.endswith("engine")
+HAS_ENGINE = upstream.BATCH_UNIT == "tokens"
 
 
 def shard(tensor):
@@ -47,8 +47,8 @@ class Recorder:
         self.folder = Path(os.environ["SLURM_FT_RUN"], "records")
         self.folder /= f"{self.replica}.{os.environ['SLURM_FT_ATTEMPT']}/{os.environ['RANK']}"
         self.folder.mkdir(parents=True)
-        [model] = trainer.model_parts
-        [self.adamw] = trainer.optimizers
+        [model] = trainer.engine.model_parts
+        [self.adamw] = trainer.engine.optim.optimizers
         # Activation checkpointing wraps the layers.
         self.names = {parameter: name.replace(WRAPPER, "") for name, parameter in model.named_parameters()}
 
@@ -123,7 +123,7 @@ class DiLoCoRecorder(Recorder):
 def record(trainer):
     is_per_step = trainer.config.fault_tolerance.semi_sync_method is None
     recorder = PerStepRecorder(trainer) if is_per_step else DiLoCoRecorder(trainer)
-    batch_generator = trainer.batch_generator
+    generate = trainer.microbatch_generator
     start_quorum = trainer.manager.start_quorum
 
     def record_batch(batch):
@@ -134,7 +134,7 @@ def record(trainer):
         start_quorum(*args, **kwargs)
         recorder.on_quorum()
 
-    trainer.batch_generator = lambda loader: map(record_batch, batch_generator(loader))
+    trainer.microbatch_generator = lambda loader: map(record_batch, generate(loader))
     trainer.manager.start_quorum = start_and_record_quorum
     register_optimizer_step_post_hook(recorder.on_optimizer_step)
     recorder.write("start", weights=recorder.weights())
@@ -165,9 +165,9 @@ def llama(seq_len=16):
 def paced_llama3_8b(seq_len=32):
     """The stock config in small, with the schedule of the debug model. It also runs on the CUDA rig."""
     config = narrow_llama.paced_llama3_8b_tiny(seq_len)
-    upstream.set_field(config, "training.mixed_precision_param", "float32")
+    upstream.set_field(config, "precision.param_dtype", "float32")
     if HAS_ENGINE:  # the rig runs only kernels that the CPU has
-        upstream.set_field(config, "model.local_compile_regions", [])
+        upstream.set_field(config, "model.local_compile.regions", [])
         upstream.unfuse_accumulation(config.model)
     schedule = (config.optim if HAS_ENGINE else config).lr_scheduler
     schedule.warmup_steps = 2

@@ -25,7 +25,7 @@ def titan(faults, *arguments):
     from slurm_ft.train.state.shards import local_shard
     from slurm_ft.train.titan import data, trainer
 
-    one_pass = trainer.Trainer.forward_backward_step
+    one_pass = upstream.Engine.forward_backward
     train = trainer.Trainer.train
     read = data.CommittedLoader._read
     config = titan_workers.llama
@@ -39,17 +39,22 @@ def titan(faults, *arguments):
 
     def masked(loader, shard, index):
         batch = read(loader, shard, index)
-        if not titan_workers.HAS_ENGINE:
-            batch[1][:, : (3 * shard + index) % 7] = -100
+        count = (3 * shard + index) % 7
+        if titan_workers.HAS_ENGINE:
+            batch.labels[:count] = -100
+            batch.loss_token_counts.fill_((batch.labels != -100).sum())
+        else:
+            batch[1][:, :count] = -100
         seen[:] = shard, index
         return batch
 
-    def faulty_pass(self, **batch):
+    def faulty_pass(engine, **batch):
+        self = engine.trainer
         if faults.get(self.step) == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if faults.get(self.step) == "weights":
-            local_shard(next(self.model_parts[0].parameters())).fill_(NAN)
-        result = one_pass(self, **batch)
+            local_shard(next(self.engine.model_parts[0].parameters())).fill_(NAN)
+        result = one_pass(engine, **batch)
         send("pass", step=self.step, batch=list(seen), warm_up=self.manager.warming_up)
         return result
 
@@ -63,19 +68,19 @@ def titan(faults, *arguments):
             if isinstance(factor := faults.get(self.step), float):
                 output.register_hook(lambda gradient: gradient * factor)
 
-        module = self.model_parts[0].layers["0"].feed_forward
+        module = self.engine.model_parts[0].layers["0"].feed_forward
         module.register_forward_pre_hook(hook)
-        self.model_parts[0].tok_embeddings.register_forward_hook(scale_gradient)
+        self.engine.model_parts[0].tok_embeddings.register_forward_hook(scale_gradient)
         train(self)
 
     def build_with_buffer(self, config):
         build(self, config)
-        feed_forward = self.model_parts[0].layers["0"].feed_forward
+        feed_forward = self.engine.model_parts[0].layers["0"].feed_forward
         feed_forward.register_buffer("calls", torch.zeros(1), persistent="buffer" in faults)
 
     build = trainer.Trainer._build
     trainer.Trainer._build = build_with_buffer
-    trainer.Trainer.forward_backward_step = faulty_pass
+    upstream.Engine.forward_backward = faulty_pass
     trainer.Trainer.train = train_with_dropout
     data.CommittedLoader._read = masked
     titan_workers.llama = small
@@ -107,7 +112,7 @@ def titan_with_an_optional_layer(skipped_passes, overlaps, *arguments):
     train = Trainer.train
 
     def train_with_skips(trainer):
-        [model] = trainer.model_parts
+        [model] = trainer.engine.model_parts
         layer = model.layers["0"]
         forward = layer.forward
         passes = []

@@ -4,7 +4,7 @@ import learning_workers as workers
 import pytest
 import replicas
 import titan_workers
-from titan_runs import TENSOR, only_0_3, train
+from titan_runs import TENSOR, train
 
 STEPS = 60
 MODES = {
@@ -13,6 +13,9 @@ MODES = {
     "streaming": ("--sync-steps", "4", "--fragments", "2"),
 }
 TIED = "learning_workers:tied"
+has_lora = pytest.mark.skipif(
+    titan_workers.HAS_ENGINE and not titan_workers.HAS_PRECISION, reason="has no LoRA config for torchtitan 0.4"
+)
 
 
 @pytest.fixture
@@ -44,7 +47,7 @@ def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, langu
 
 
 @pytest.mark.long
-@only_0_3
+@has_lora
 def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_fork, language):
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(
@@ -54,7 +57,7 @@ def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_
     in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
 
 
-@only_0_3
+@has_lora
 @pytest.mark.parametrize(
     "mode",
     [
@@ -65,10 +68,12 @@ def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_
 )
 def test_a_heal_of_lora_moves_no_frozen_weights(start_run, in_fork, language, mode):
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
-    keeps_frozen = ("--parallelism.spmd_backend", "partial_dtensor")  # torchtitan's other backend unfreezes all weights
+    # The default backend of torchtitan 0.3 unfreezes all weights.
+    keeps_frozen = () if titan_workers.HAS_ENGINE else ("--parallelism.spmd_backend", "partial_dtensor")
     train(run, "learning_workers:lora", *language, *mode, *keeps_frozen, "--steps=8", kill_at=5)
     moved = [event["bytes"] for event in run.agent.events if event["type"] == "transfer"]
-    assert moved and max(moved) < 1e6  # the frozen weights have 11 MB
+    frozen = 5e5 if titan_workers.HAS_ENGINE else 11e6  # bytes
+    assert moved and max(moved) < frozen / 4
     in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
 
 

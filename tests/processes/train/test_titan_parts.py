@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 import slow_storage_workers
 import train_workers as workers
-from titan_runs import only_0_3
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train import titan
@@ -32,7 +31,6 @@ def test_random_numbers_of_a_micro_batch_do_not_depend_on_who_computes_it(in_for
     in_fork(workers.micro_batch_seeds)
 
 
-@only_0_3
 def test_batches_depend_on_the_step_alone(in_fork, tmp_path):
     (tmp_path / "a.txt").write_text("abcdefghij" * 30)
     (tmp_path / "b.jsonl").write_text('{"text": "xyz"}\n\n')

@@ -4,7 +4,7 @@ import pytest
 import replicas
 import step_workers as workers
 from step_runs import events, train
-from titan_workers import HAS_ENGINE, assert_same_weights
+from titan_workers import assert_same_weights
 
 PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
 
@@ -45,7 +45,7 @@ def test_accumulated_gradients_cross_replicas_once_per_step(start_run, in_fork, 
         run.start(workers.titan_with_traffic, *options, replica=replica)
     assert run.join() == [0, 0], run.log(0)
     assert len(events(run, "batch", replica=0, step=3)) == 3
-    if batch or not HAS_ENGINE:  # otherwise one call runs all passes
+    if batch:  # otherwise one call runs all passes
         assert len(events(run, "pass", replica=0, step=3)) >= 3
     first, *later = (sum(e["size"] for e in events(run, "averaged", replica=0, sync_step=n)) for n in range(3))
     assert first and later == [first, first]

@@ -1,5 +1,6 @@
 """What differs between the releases of torchtitan: fields, logs, and checkpoints of a part of the model."""
 
+import itertools
 import os
 import re
 import shutil
@@ -87,7 +88,7 @@ def test_own_data_keeps_its_splits_if_the_config_has_a_balancer(in_fork, tmp_pat
 
 
 def _lora_gets_the_attention_for_cpus():
-    from slurm_ft.train.patches.titan.engine.attention import MaskedAttention
+    from slurm_ft.train.patches.titan.v0_5.attention import MaskedAttention
 
     model = workers._config("--config", "llama3_debugmodel_lora", "--seq-len", "16").model
     assert {type(layer.attention.inner_attention) for layer in model.layers} == {MaskedAttention.Config}
@@ -99,11 +100,11 @@ def test_the_stock_recipe_for_lora_runs_on_a_cpu(in_fork):
 
 
 def _export_finds_the_moved_attention():
-    from slurm_ft.train.patches.titan.engine import attention
+    from slurm_ft.train.patches.titan.v0_5 import attention
     from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
 
-    stored = b"cslurm_ft.train.patches.titan.v0_4.attention\nMaskedAttention\n."
-    for writer in (PYTHON, "3.9"):
+    for package, writer in itertools.product(("v0_4", "engine"), (PYTHON, "3.9")):
+        stored = f"cslurm_ft.train.patches.titan.{package}.attention\nMaskedAttention\n.".encode()
         assert ConfigPickle(stored, {"Python": writer}).load() is attention.MaskedAttention
 
 

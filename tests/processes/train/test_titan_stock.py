@@ -156,11 +156,14 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
 @pytest.mark.parametrize(
     "mode", [pytest.param(PER_STEP, marks=pytest.mark.long), ("--sync-steps", "50")], ids=["per-step", "diloco"]
 )
-@only_0_3
-def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
+def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, tmp_path, mode):
     run = start_run(2, min_replicas=2)
-    finite = ("--dataloader.dataset", "c4_validation", "--dataloader.no-infinite", "--batch-size", "16")
-    train(run, "llama", *mode, *finite, "--steps", "100")
+    finite = ("--dataloader.dataset", "c4_validation", "--dataloader.no-infinite")
+    if workers.HAS_ENGINE:  # its own loader cannot shard data that ends
+        text = tmp_path / "text.jsonl"
+        text.write_text("".join(f'{{"text": "This is line {number}."}}\n' for number in range(400)))
+        finite = ("--dataset-path", str(text), "--dataloader.no-repeat")
+    train(run, "llama", *mode, *finite, "--batch-size", "16", "--steps", "100")
     [final] = (run.folder / "titan" / "final").iterdir()
     assert final.name == f"step-{len(batches(run, 0))}"
     assert "the dataset ended" in run.log(0) and "the dataset ended" in run.log(1)
@@ -191,13 +194,13 @@ def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     assert [path.name for path in run.folder.glob("titan/*/step-*")] == ["step-2"]
 
 
-@pytest.mark.parametrize("kind", ["map", "streaming", "workers", "interleaved"])
-@only_0_3
+@pytest.mark.parametrize(
+    "kind", ["map", "streaming", *(pytest.param(kind, marks=only_0_3) for kind in ("workers", "interleaved"))]
+)
 def test_stock_loaders_resume_at_the_next_batch(in_fork, tmp_path, kind):
     in_fork(workers.loaders_resume, tmp_path, kind)
 
 
-@only_0_3
 def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
     in_fork(workers.stock_fields_hold)
 

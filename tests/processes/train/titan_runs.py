@@ -6,7 +6,7 @@ import titan_workers as workers
 PIPELINE = ("--parallelism.pipeline_parallel_degree", "2")
 INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
 TENSOR = ("--parallelism.tensor_parallel_degree", "2")
-only_0_3 = pytest.mark.skipif(workers.HAS_ENGINE, reason="uses the data loaders or the fields of torchtitan 0.3")
+only_0_3 = pytest.mark.skipif(workers.HAS_ENGINE, reason="only torchtitan 0.3 has this data loader")
 
 
 def train(run, *arguments, ranks=1, kill_at=None):

@@ -31,13 +31,16 @@ def llama():
     config.training.steps = 6
     if HAS_ENGINE:
         config.optim.lr_scheduler.warmup_steps = 2
-        upstream.set_field(config, "model.local_compile_regions", [])
+        upstream.set_field(config, "model.local_compile.regions", [])
         config.parallelism.num_pp_microbatches = 2
         config.dataloader.streaming_shuffle_buffer_size = 4
     else:
         config.lr_scheduler.warmup_steps = 2
-    upstream.set_field(config, "profiler.enable_profiling", False)
-    upstream.set_field(config, "metrics.enable_tensorboard", False)
+    upstream.disable_traces(config)
+    if HAS_PRECISION:
+        config.metrics.loggers = []
+    else:
+        config.metrics.enable_tensorboard = False
     config.debug.seed = 1
     config.metrics.log_freq = 1
     return config
@@ -113,7 +116,7 @@ def moe(expert_parallel_degree=1):
         from torchtitan.models.deepseek_v3 import build_model_config
 
         model = config.model = build_model_config("debugmodel", seq_len=16, parallelism=config.parallelism)
-        upstream.set_field(config, "model.local_compile_regions", [])
+        upstream.set_field(config, "model.local_compile.regions", [])
     else:
         from torchtitan.models.deepseek_v3 import model_registry
 
@@ -129,6 +132,13 @@ def moe(expert_parallel_degree=1):
 def expert_parallel():
     allow_uneven_all_to_all()
     return moe(2)
+
+
+def loader_shape(sequences, length):
+    """Returns the arguments of a data loader for batches of this size."""
+    if HAS_ENGINE:
+        return {"num_tokens_per_microbatch": sequences * length, "max_context_length": length}
+    return {"local_batch_size": sequences, "seq_len": length}
 
 
 def _labels(batch):
@@ -204,7 +214,9 @@ def titan_with_nan(step, *arguments):
     def poisoned(trainer, batches):
         train_step(trainer, batches)
         if trainer.step == step and trainer.info.rank == 1:
-            next(iter(trainer.optimizers.optimizers[0].state.values()))["exp_avg"].to_local().fill_(float("nan"))
+            next(iter(trainer.engine.optim.optimizers.optimizers[0].state.values()))["exp_avg"].to_local().fill_(
+                float("nan")
+            )
 
     Trainer.train_step = poisoned
     titan(None, *arguments)
@@ -272,12 +284,39 @@ def write_to_a_full_disk(folder):
     assert error.value.strerror == "File too large"
 
 
+def _loader_of_0_3(kind, text, assets):
+    from torchtitan.hf_datasets import text_datasets as stock
+
+    streamed = {"dataset": "c4_validation", "dataset_path": str(assets)}
+    return {
+        "map": stock.HuggingFaceTextDataLoader.Config(dataset_path=str(text)),
+        "streaming": stock.HuggingFaceTextDataLoader.Config(**streamed),
+        "workers": stock.HuggingFaceTextDataLoader.Config(**streamed, num_workers=1),
+        "interleaved": stock.InterleavedHuggingFaceTextDataLoader.Config(
+            sources=[stock.HFDataSource(**streamed), stock.HFDataSource(**streamed, weight=0.2)]
+        ),
+    }[kind]
+
+
+def _loader(kind, text, assets):
+    from torchtitan.components.data import GrainDataLoader
+    from torchtitan.components.data.packing import ConcatThenSplitPackingConfig
+    from torchtitan.components.data.text_datasets import DATASETS
+
+    from slurm_ft.train.patches.titan import upstream
+
+    name, path = {"map": ("c4_test", text), "streaming": ("c4_validation", assets)}[kind]
+    packed = ConcatThenSplitPackingConfig(dataset=DATASETS[name])
+    config = GrainDataLoader.Config(dataset=packed, streaming_shuffle_buffer_size=4)
+    upstream.set_dataset_path(config, str(path))
+    return config
+
+
 def loaders_resume(folder, kind):
     """Restarts after every few batches, through the end of an epoch, give the batches of an undisturbed loader."""
     import itertools
 
     import datasets
-    from torchtitan.hf_datasets import text_datasets as stock
 
     from slurm_ft.train.config_registry import ASSETS
     from slurm_ft.train.titan.data import ReplicaLoader
@@ -286,22 +325,14 @@ def loaders_resume(folder, kind):
     datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False
     (folder / "text").mkdir()
     (folder / "text" / "data.jsonl").write_bytes((ASSETS / "validation.ndjson").read_bytes())
-    streamed = {"dataset": "c4_validation", "dataset_path": str(ASSETS)}
-    config = {
-        "map": stock.HuggingFaceTextDataLoader.Config(dataset_path=str(folder / "text")),
-        "streaming": stock.HuggingFaceTextDataLoader.Config(**streamed),
-        "workers": stock.HuggingFaceTextDataLoader.Config(**streamed, num_workers=1),
-        "interleaved": stock.InterleavedHuggingFaceTextDataLoader.Config(
-            sources=[stock.HFDataSource(**streamed), stock.HFDataSource(**streamed, weight=0.2)]
-        ),
-    }[kind]
+    config = (_loader if HAS_ENGINE else _loader_of_0_3)(kind, folder / "text", ASSETS)
     tokenizer = llama().tokenizer.build(tokenizer_path=str(ASSETS))
 
     def build(shard, shards):
-        return config.build(dp_rank=shard, dp_world_size=shards, tokenizer=tokenizer, seq_len=64, local_batch_size=1)
+        return config.build(dp_rank=shard, dp_world_size=shards, tokenizer=tokenizer, **loader_shape(1, 64))
 
     def take(loader, count):
-        return [labels.tolist() for _, labels in itertools.islice(loader, count)]
+        return [_labels(batch) for batch in itertools.islice(loader, count)]
 
     trained = []
     state = None
@@ -334,24 +365,31 @@ def _fields(config, prefix=""):
 
 
 def stock_fields_hold():
-    from torchtitan.models.llama3.config_registry import llama3_8b
-
     from slurm_ft.train.patches import torchtitan_compat
+    from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.titan import config as titan_config
+    from slurm_ft.train.titan.options import find_config
 
     torchtitan_compat.has_accelerator = lambda: True
     logged = []
     titan_config.changes.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
     config = _config("--config", "llama3_8b", "--batch-size", "2", replicas=16, ranks=8)
     ours = dict(_fields(config.to_dict()))
-    changed = {name for name, value in _fields(llama3_8b().to_dict()) if ours[name] != value}
-    assert changed == {*logged, "training.local_batch_size"} and len(logged) == len(set(logged)), (changed, logged)
-    assert config.training.disable_cuda_graphs and not config.fault_tolerance.init_sync
+    stock = dict(_fields(find_config("llama3_8b")().to_dict()))
+    asked_for = {"training.local_batch_size"}
+    if HAS_ENGINE:
+        assert stock.pop("checkpointer") == "None" and not config.checkpointer.enable
+        asked_for = {"training.num_tokens_per_microbatch_per_dp_rank", "dataloader.max_num_documents"}
+    changed = {name for name, value in stock.items() if ours[name] != value}
+    assert changed == {*logged, *asked_for} and len(logged) == len(set(logged)), (changed, logged)
+    assert upstream.get_field(config, "training.disable_accelerator_graphs")
+    assert not config.fault_tolerance.init_sync
     assert config.debug.seed == _config("--config", "llama3_8b", replica=3, replicas=16).debug.seed
     pipeline = ("--parallelism.pipeline_parallel_degree=2", "--parallelism.pipeline_parallel_schedule=ZBVZeroBubble")
     assert not hasattr(_config("--config", "llama3_8b", *pipeline, ranks=2).loss, "num_chunks") and "loss" in logged
     assert _config().training.steps == 60
-    assert _config("--module", "llama3", "--config", "llama3_debugmodel").training.steps == 10
+    module = "torchtitan_recipes.tests.models.llama3" if HAS_ENGINE else "llama3"
+    assert _config("--module", module, "--config", "llama3_debugmodel").training.steps == 10
     assert _config("--config", "llama3_torchft_debugmodel").fault_tolerance.num_fragments == 2
 
 
@@ -365,7 +403,7 @@ def options_reach_the_config():
     )
     config = _config(*options.split(), replicas=2)
     unit = 48 if HAS_ENGINE else 1
-    checkpoint = config.checkpoint
+    checkpoint = config.checkpointer
     fields = list(_fields(config.to_dict()))
     assert (upstream.seq_len(config), upstream.local_batch(config), config.debug.seed) == (48, 4 * unit, 7)
     assert getattr(config.training, upstream.GLOBAL_BATCH) == 16 * unit

@@ -58,9 +58,9 @@ def titan(*arguments: str) -> None:
     def finish_and_report(trainer: Any) -> Any:
         synced = finish_step(trainer)
         if synced and trainer.manager.committed:
-            rates = [group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups]
+            rates = [group["lr"] for optimizer in trainer.engine.optim.optimizers for group in optimizer.param_groups]
             send(
-                "digest", step=trainer.step, value=digest(trainer.model_parts), lr=rates[0],
+                "digest", step=trainer.step, value=digest(trainer.engine.model_parts), lr=rates[0],
                 threaded=trainer.manager._use_async_quorum,
             )  # fmt: skip
         return synced
@@ -570,6 +570,7 @@ def texts(folder: str, wanted: list[str]) -> None:
 def loader(folder: str) -> None:
     """Batches depend on (seed, number, rank) only; ranks share an epoch without overlap."""
     import torch
+    from titan_workers import HAS_ENGINE, loader_shape
 
     from slurm_ft.errors import UsageError
     from slurm_ft.train.titan import text_loader
@@ -580,18 +581,22 @@ def loader(folder: str) -> None:
 
     def create(rank: int, seed: int = 1, path: str = folder, seq_len: int = 8) -> Any:
         config = text_loader.TextLoader.Config(dataset_path=path, seed=seed)
-        return config.build(dp_world_size=2, dp_rank=rank, tokenizer=Letters(), seq_len=seq_len, local_batch_size=2)
+        return config.build(dp_world_size=2, dp_rank=rank, tokenizer=Letters(), **loader_shape(2, seq_len))
+
+    def rows(batch: Any) -> list[Any]:
+        tensors = (batch.input, batch.labels) if HAS_ENGINE else (batch[0]["input"], batch[1])
+        return [tensor.view(2, -1) for tensor in tensors]
 
     one = create(0)
     again = create(0)
     other = create(1)
     reseeded = create(0, seed=2)
-    first = [next(iter_) for iter_ in [iter(one)] for _ in range(5)]
+    first = [rows(next(iter_)) for iter_ in [iter(one)] for _ in range(5)]
     again.load_state_dict({"sequences": 6})
-    inputs, labels = next(iter(again))
-    assert torch.equal(inputs["input"], first[3][0]["input"]) and torch.equal(labels, first[3][1])
-    assert torch.equal(inputs["input"][:, 1:], labels[:, :-1])
-    assert not torch.equal(next(iter(reseeded))[0]["input"], first[0][0]["input"])
+    inputs, labels = rows(next(iter(again)))
+    assert torch.equal(inputs, first[3][0]) and torch.equal(labels, first[3][1])
+    assert torch.equal(inputs[:, 1:], labels[:, :-1])
+    assert not torch.equal(rows(next(iter(reseeded)))[0], first[0][0])
     windows = len(one._inputs)
     seen = [
         loader._window((number * 2 + loader._rank) * 2 + row)
@@ -717,10 +722,9 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             )
             self.sync = sync if kind == "diloco" else None
             self._kept_state = SimpleNamespace(commit=lambda: None)
-            self.gc_handler = SimpleNamespace(run=lambda step: None)
             self.info = RankInfo()
             self.group = new_group()
-            self.batch_generator = lambda _: None
+            self.microbatch_generator = lambda _: None
             self.dataloader = SimpleNamespace(rewind=lambda: None)
             self.manager.data_ended = False
             self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
@@ -1004,13 +1008,14 @@ def kept_position() -> None:
     from slurm_ft.train.titan.kept_state import _TrainerPart
     from tests.unit.train.number_loaders import commit, start, take
 
-    before = SimpleNamespace(step=5, ntokens_seen=50, committed_step=3, step_offset=0, dataloader=start(0, 1))
+    before = SimpleNamespace(step=5, committed_step=3, step_offset=0, dataloader=start(0, 1))
+    before.engine = SimpleNamespace(ntokens_seen=50)
     take(before.dataloader, 3)
     commit({0: before.dataloader})
     take(before.dataloader, 2)
-    after = SimpleNamespace(dataloader=start(0, 1))
+    after = SimpleNamespace(dataloader=start(0, 1), engine=SimpleNamespace())
     _TrainerPart(after).load_state_dict(_TrainerPart(before).state_dict())
-    assert (after.step, after.committed_step, after.ntokens_seen) == (5, 3, 50)
+    assert (after.step, after.committed_step, after.engine.ntokens_seen) == (5, 3, 50)
     batches = take(after.dataloader, 2)
     assert batches == [(0, 5), (0, 6)], batches
 
@@ -1019,13 +1024,13 @@ def micro_batch_seeds() -> None:
     """With a constant batch, the random numbers of a pass depend only on its step and micro-batch."""
     import torch
 
-    from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.titan.constant_batch import ConstantBatch
 
     def draw(step: int, number: int) -> float:
-        trainer = SimpleNamespace(step=step, device=torch.device("cpu"))
+        trainer = SimpleNamespace(step=step, engine=SimpleNamespace(device=torch.device("cpu")))
         replica = SimpleNamespace(_trainer=trainer, _seed=42, _gradient=SimpleNamespace(weight=0.0), _full_tokens=8)
-        ConstantBatch._prepare(replica, number, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
+        counts = dict.fromkeys(("global_loss_token_counts", "global_routing_token_counts"), torch.tensor(8))
+        ConstantBatch._prepare(replica, number, counts)
         return torch.rand(()).item()
 
     passes = [(1, 0), (1, 1), (2, 0)]

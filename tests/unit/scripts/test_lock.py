@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from slurm_ft.train.patches.versions import SUPPORTED_VERSIONS
+
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -39,11 +41,18 @@ def test_a_version_is_locked_that_the_metadata_allows(need: Requirement) -> None
     assert all(need.specifier.contains(version) for version in versions), "run scripts/dev/lock"
 
 
-def test_latest_versions_are_locked_that_the_metadata_allows():
-    latest = locked("constraints-latest.txt")
-    for need in required(("dev",)):
+@pytest.mark.parametrize(
+    ("file", "extra"), [("constraints-latest.txt", "dev"), ("constraints-titan.txt", "torchtitan")]
+)
+def test_latest_versions_are_locked_that_the_metadata_allows(file, extra):
+    latest = locked(file)
+    for need in required((extra,)):
         versions = latest[re.sub("[-_.]+", "-", need.name.lower())]
         assert all(need.specifier.contains(version) for version in versions), "run scripts/dev/lock"
+
+
+def test_the_gate_has_the_newest_supported_torchtitan():
+    assert locked("constraints-titan.txt")["torchtitan"] == [SUPPORTED_VERSIONS["torchtitan"][-1]]
 
 
 def test_torch_is_locked_without_the_build_of_one_machine() -> None:

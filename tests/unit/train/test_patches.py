@@ -202,21 +202,34 @@ def names_in(file):
             ):
                 names.add(name)
             case ast.ImportFrom(names=aliases):
-                names |= {each.asname or each.name for each in aliases if each.asname or file.endswith("__init__.py")}
+                provides_all = file.endswith("__init__.py")
+                names |= {each.asname or each.name for each in aliases if provides_all or each.asname == each.name}
     return {name for name in names if not is_private(name)}
 
 
-@pytest.mark.parametrize("file", ["v0_4.py", "v0_5.py"])
-def test_a_release_of_torchtitan_has_exactly_the_differences_in_use(file):
-    shared = "".join(each.read_text() for each in TRAIN.glob("patches/titan/engine/*.py"))
-    assert names_in(file) == set(re.findall(r"(?<![.\w])release\.(\w+)", shared))
+def names_in_use(files):
+    sources = [text for file in files if re.search(r"titan( import |\.)upstream", text := file.read_text())]
+    return set(re.findall(r"upstream\.(\w+)", "".join(sources)))
 
 
-def test_torchtitan_with_an_engine_provides_every_name_in_use():
-    """CI has only torchtitan 0.3."""
-    sources = [file.read_text() for file in TRAIN.rglob("*.py")]
-    used = set(re.findall(r"upstream\.(\w+)", "".join(text for text in sources if "titan import upstream" in text)))
-    assert used == names_in("engine/__init__.py") - {"release"}
+def test_the_interface_to_torchtitan_has_exactly_the_names_in_use():
+    for_tests = {"Engine"}
+    assert names_in("v0_5/__init__.py") == names_in_use(TRAIN.rglob("*.py")) | for_tests
+
+
+def test_torchtitan_0_4_only_replaces_names_of_the_interface():
+    assert names_in("v0_4.py") <= names_in("v0_5/__init__.py")
+
+
+def test_torchtitan_0_3_provides_every_name_in_use():
+    callers = [file for file in TRAIN.rglob("*.py") if file.parent.name != "v0_5"]
+    assert names_in_use(callers) <= names_in("v0_3.py") <= names_in("v0_5/__init__.py")
+
+
+@pytest.mark.parametrize(("module", "importers"), [("v0_3", set()), ("v0_4", {"v0_3.py"})])
+def test_only_the_chooser_and_older_versions_need_the_file_of_an_old_torchtitan(module, importers):
+    found = {file for file in TRAIN.rglob("*.py") if re.search(rf"^ *from .*\b{module}\b", file.read_text(), re.M)}
+    assert found == {TRAIN / "patches/titan" / name for name in ("__init__.py", *importers)}
 
 
 def is_private(name):

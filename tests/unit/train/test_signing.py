@@ -56,7 +56,7 @@ REVIEWED = {
     "train/data/stream.py": (2, POSITION),
     "train/patches/deferred_server.py": (1, NO_PICKLE),
     "train/single_replica/patches/lightning.py": (1, SIGNED),
-    "train/patches/titan/engine/checkpoint.py": (1, SIGNED),
+    "train/patches/titan/v0_5/checkpoint.py": (1, SIGNED),
     "train/recovery/checkpoint_writer.py": (1, SIGNED),
     "train/single_replica/disk.py": (1, FILE),
     "train/single_replica/jit/requests.py": (2, SIGNED),

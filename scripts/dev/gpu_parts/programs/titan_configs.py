@@ -41,12 +41,12 @@ def timed() -> Any:
     config.metrics.enable_tensorboard = False
     config.debug.seed = 1
     upstream.set_batch_size(config, size.batch)
-    upstream.set_field(config, "profiler.enable_profiling", False)
+    upstream.disable_traces(config)
     if "GPU_CHECK_GRAPHS" not in os.environ:
         for field, value in upstream.WITHOUT_GRAPHS.items():
             upstream.set_field(config, field, value)
     if not size.recomputes:
-        setattr(config, upstream.ACTIVATION_CHECKPOINT, None)
+        upstream.set_field(config, "activation_remat", None)
     is_rehearsal = size is SIZES["small"]
     if is_rehearsal:  # the CUDA rig has no compiled kernels
         for_cpu(config)
@@ -65,7 +65,9 @@ def _fit_torch(config: Any) -> Any:
 
 
 def _time_steps(stopwatch: records.Stopwatch) -> None:
-    trainer = Trainer if "SLURM_FT_ATTEMPT" in os.environ else upstream.Trainer
+    from torchtitan.trainer import Trainer as StockTrainer
+
+    trainer = Trainer if "SLURM_FT_ATTEMPT" in os.environ else StockTrainer
     train_step = trainer.train_step
 
     def timed_step(*args: Any, **kwargs: Any) -> Any:

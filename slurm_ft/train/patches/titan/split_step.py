@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import abc
 import contextlib
-import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,7 +22,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.wrapping import wrap
 
 Prepare = Callable[[dict[str, Any]], None]
-"""Runs just before a pass, and may change the arguments of forward_backward_step()."""
+"""Runs just before the passes, and may change the arguments of the engine's forward_backward()."""
 
 
 class _PassesDone(Exception):
@@ -41,64 +40,53 @@ class _Metrics:
 class _Call(abc.ABC):
     """One call of the stock train_step(), whose passes it takes over.
 
-    torchtitan zeroes the gradients and resets its metrics before its first pass, or as a part of it. A call that
-    `continues` the work of an earlier one skips both.
+    torchtitan zeroes the gradients and resets its metrics before the passes. A call that `continues` the work of an
+    earlier one skips both.
     """
 
     def __init__(self, passes: int, continues: bool) -> None:
         self.passes = passes
-        self._continues = continues
-        self._has_passed = False
-
-    @property
-    def skips_zeroing(self) -> bool:
-        return self._continues and not self._has_passed
-
-    def on_pass(self, original: Any, batch: dict[str, Any]) -> Any:
-        """Takes the place of forward_backward_step(), which is `original`."""
-        result = self._run_pass(original, batch)
-        self._has_passed = True
-        return result
+        self.skips_zeroing = continues
 
     @abc.abstractmethod
-    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any: ...
+    def run_passes(self, original: Any, batch: dict[str, Any]) -> Any:
+        """Takes the place of the engine's forward_backward(), which is `original`."""
 
 
 class _ComputeCall(_Call):
-    """Runs the passes, collects their losses and results, and leaves before the update."""
+    """Runs the passes, keeps their loss and their result, and leaves before the update."""
 
     def __init__(self, passes: int, continues: bool, prepare: Prepare | None, metrics: _Metrics) -> None:
         super().__init__(passes, continues)
         self._prepare = prepare
         self._metrics = metrics
-        self.losses: list[torch.Tensor] = []
+        self.loss: torch.Tensor | None = None
 
-    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any:
+    def run_passes(self, original: Any, batch: dict[str, Any]) -> Any:
         if self._prepare is not None:
             self._prepare(batch)
         result = original(**batch)
-        self._metrics.results.append(result.detach() if torch.is_tensor(result) else result)
-        loss = getattr(result, "loss", result).detach()
+        self._metrics.results.append(result)
+        loss = result.loss.detach()
         if isinstance(loss, DTensor):
             loss = loss.to_local()
-        self.losses.append(loss.sum())
-        if len(self.losses) == self.passes or upstream.ALL_PASSES_AT_ONCE:
-            raise _PassesDone
-        return result
+        self.loss = loss.sum()
+        raise _PassesDone
 
 
 class _UpdateCall(_Call):
-    """Computes nothing. Its first pass returns the whole loss and the others zero, since torchtitan adds them up."""
+    """Computes nothing, and gives torchtitan the loss of all earlier calls."""
 
     def __init__(self, passes: int, trainer: Any, loss: torch.Tensor, metrics: _Metrics) -> None:
         super().__init__(passes, continues=True)
         self._owner = trainer
-        self._losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
+        self._loss = loss
         self._metrics = metrics
 
-    def _run_pass(self, original: Any, batch: dict[str, Any]) -> Any:
+    def run_passes(self, original: Any, batch: dict[str, Any]) -> Any:
+        self.skips_zeroing = False  # the metrics are reset after the log
         metrics = self._metrics
-        return upstream.pass_result(self._owner, next(self._losses), metrics.results, has_metrics=metrics.are_usable)
+        return upstream.pass_result(self._owner, self._loss, metrics.results, has_metrics=metrics.are_usable)
 
 
 class _EarlyClipping:
@@ -137,10 +125,9 @@ class SplitStep:
         self._batches: list[Any] = []  # of this step's last `compute`; train_step() reads them again in the update
         self._active: _Call | None = None
         with applying("split_step"):
-            wrap("split_step", trainer, "forward_backward_step")(self._forward_backward)
-            wrap("split_step", trainer.optimizers, "zero_grad")(self._zero_unless_skipped)
-            if hasattr(trainer.metrics_processor, "reset"):
-                wrap("split_step", trainer.metrics_processor, "reset")(self._zero_unless_skipped)
+            wrap("split_step", trainer.engine, "forward_backward")(self._forward_backward)
+            wrap("split_step", trainer.engine.optim.optimizers, "zero_grad")(self._zero_unless_skipped)
+            wrap("split_step", trainer.metrics_processor, "reset")(self._zero_unless_skipped)
 
     def begin(self) -> None:
         self._batches = []
@@ -158,8 +145,8 @@ class SplitStep:
         call = _ComputeCall(passes, has_computed, prepare, self._metrics)
         with contextlib.suppress(_PassesDone):
             self._run(call, map(self._record, batches))
-        assert call.losses, "train_step() has not called forward_backward_step()"
-        return torch.stack(call.losses).sum()
+        assert call.loss is not None, "train_step() has not called forward_backward()"
+        return call.loss
 
     def clip(self) -> None:
         """Clips the gradients now, if it knows how. Otherwise `update` does."""
@@ -168,7 +155,7 @@ class SplitStep:
     def update(self, loss: torch.Tensor, sample: Any) -> None:
         """Clips the gradients, steps the optimizers and logs. `sample` is any batch, for a step without passes."""
         trainer = self._trainer
-        per_pass = trainer.num_pipeline_parallel_microbatches
+        per_pass = trainer.num_pp_microbatches
         batches = self._batches if self._batches else [sample] * per_pass
         call = _UpdateCall(len(batches) // per_pass, trainer, loss, self._metrics)
         loading_times = trainer.metrics_processor.data_loading_times
@@ -196,7 +183,7 @@ class SplitStep:
     def _forward_backward(self, original: Any, **batch: Any) -> Any:
         if self._active is None:
             return original(**batch)
-        return self._active.on_pass(original, batch)
+        return self._active.run_passes(original, batch)
 
     def _zero_unless_skipped(self, original: Any, *args: Any, **kwargs: Any) -> None:
         if self._active is None or not self._active.skips_zeroing:

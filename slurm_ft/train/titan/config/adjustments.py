@@ -41,16 +41,17 @@ def adjust(config: Any, info: RankInfo) -> None:
     _share_seed(config, info)
     _adjust_fragments(config)
     _adjust_chunked_loss(config)
-    _avoid_spmd_types(config, info)
+    for field, value, reason in upstream.workarounds(config, info.ranks):
+        change(config, field, value, reason)
 
 
 def load_initial_weights(config: Any, arguments: Sequence[str]) -> None:
     """Loads the weights that the config names. torchtitan ignores them unless its checkpoints are enabled."""
-    checkpoint = config.checkpoint
+    checkpoint = config.checkpointer
     names_weights = checkpoint.initial_load_path or checkpoint.initial_load_in_hf
-    if names_weights and not checkpoint.enable and not is_given(arguments, "checkpoint.no_enable"):
+    if names_weights and not checkpoint.enable and not is_given(arguments, "checkpointer.no_enable"):
         reason = "the initial weights are to be loaded"
-        change_all(config, {"checkpoint.enable": True, "checkpoint.load_only": True}, reason)
+        change_all(config, {"checkpointer.enable": True, "checkpointer.load_only": True}, reason)
 
 
 def disable_graphs(config: Any, info: RankInfo) -> None:
@@ -97,12 +98,6 @@ def _adjust_chunked_loss(config: Any) -> None:
         change(config, "loss.num_chunks", chunks, "it must divide the sequence length")
 
 
-def _avoid_spmd_types(config: Any, info: RankInfo) -> None:
-    uses_types = info.ranks > 1 or config.debug.spmd_typechecking
-    if uses_types and getattr(config.parallelism, "spmd_backend", None) == "spmd_types":
-        change(config, "parallelism.spmd_backend", "partial_dtensor", "FSDP in torch 2.13 does not support spmd_types")
-
-
 def lift_document_limit(config: Any, arguments: Sequence[str]) -> None:
     """Removes the limit on the documents in a batch of `--dataset-path`, unless torchtitan's `arguments` set it.
 
@@ -112,7 +107,7 @@ def lift_document_limit(config: Any, arguments: Sequence[str]) -> None:
     limits_own_files = upstream.LIMITS_DOCUMENTS and isinstance(config.dataloader, FileLoader.Config)
     if not limits_own_files:
         return
-    uses_graphs = not upstream.get_field(config, "training.disable_cuda_graphs")
+    uses_graphs = not upstream.get_field(config, "training.disable_accelerator_graphs")
     if uses_graphs or is_given(arguments, field):
         return
     change(config, field, None, f"short documents would leave padding; pass --{field} to keep a limit")
@@ -124,11 +119,11 @@ def adjust_to_cpu(config: Any) -> None:
         raise UnavailableHere("torch supports context parallelism on GPUs only", "set context_parallel_degree to 1")
     change(config, "fault_tolerance.process_group", "gloo", NO_GPU)
     change_all(config, upstream.WITHOUT_GPU, NO_GPU)
-    change(config, "checkpoint.async_mode", config.checkpoint.async_mode.removesuffix("_with_pinned_mem"), NO_GPU)
-    if upstream.unfuse_accumulation(config.model_spec.model):
+    change(config, "checkpointer.async_mode", config.checkpointer.async_mode.removesuffix("_with_pinned_mem"), NO_GPU)
+    if upstream.unfuse_accumulation(config.model):
         logger.warning("changed inplace_wgrad_accum from True to False: %s", NO_GPU)
     try:
-        kernel = upstream.use_sdpa(config.model_spec.model)
+        kernel = upstream.use_sdpa(config.model)
     except ValueError as failure:
         raise UnavailableHere(str(failure), "without a GPU, use a Llama model") from None
     if kernel:

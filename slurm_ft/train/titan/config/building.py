@@ -55,8 +55,8 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     check(config, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
         adjust_to_cpu(config)
-        if _names_model_folder(options) and not is_given(rest, "training.mixed_precision_param", "training.dtype"):
-            change(config, "training.mixed_precision_param", "float32")  # most CPUs emulate bfloat16, and slowly
+        if _names_model_folder(options) and not is_given(rest, "precision.param_dtype", "precision.dtype"):
+            change(config, "precision.param_dtype", "float32")  # most CPUs emulate bfloat16, and slowly
     return config
 
 

@@ -1,4 +1,4 @@
-"""Changes the fields of a config. A field is a dotted path, which `upstream` maps to the installed torchtitan's."""
+"""Changes the fields of a config. A field is a dotted path with the names of torchtitan 0.5."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.earlier_names import current_name, path_of
 
 logger = logging.getLogger(__package__)
 
@@ -25,6 +26,6 @@ def change_all(config: Any, values: Mapping[str, Any], reason: str) -> None:
 
 
 def is_given(arguments: Sequence[str], *fields: str) -> bool:
-    """Returns whether torchtitan's options in `arguments` set one of these fields."""
-    names = {*fields, *map(upstream.field_name, fields)}
-    return any(name in argument.replace("-", "_") for name in names for argument in arguments)
+    """Returns whether torchtitan's options in `arguments` set one of these fields, under any of its names."""
+    options = (argument.partition("=")[0] for argument in arguments)
+    return any(current_name(path_of(option)) in fields for option in options)

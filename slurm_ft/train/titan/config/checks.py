@@ -14,6 +14,7 @@ from torch.distributed.pipelining.schedules import get_schedule_class
 from slurm_ft.errors import UsageError
 from slurm_ft.train import notices
 from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.config.adjustments import V_SCHEDULES, pipeline_schedule
 from slurm_ft.train.titan.options import check_constant_batch, check_outer_values, check_schedule
@@ -45,13 +46,14 @@ def _check_sync(tolerance: Any) -> None:
 
 
 def _check_checkpoint(config: Any) -> None:
-    checkpoint = config.checkpoint
+    checkpoint = config.checkpointer
     names_initial_weights = checkpoint.initial_load_path or checkpoint.initial_load_in_hf
     if names_initial_weights and not checkpoint.enable:
         logger.warning("no initial weights are loaded, because of --checkpoint.no-enable")
-    if checkpoint.last_save_in_hf and config.model_spec.state_dict_adapter is None:
+    if checkpoint.last_save_in_hf and upstream.state_dict_adapter(config) is None:
         hint = "remove checkpoint.last_save_in_hf"
-        raise UsageError(f"torchtitan cannot export {config.model_spec.name} in the Hugging Face format", hint)
+        model = component_class(config.model).__name__
+        raise UsageError(f"torchtitan cannot export {model} in the Hugging Face format", hint)
 
 
 def _parallel_dims(parallelism: Any, ranks: int) -> Any:

@@ -118,5 +118,5 @@ def _choose_dump_folder(config: Any, info: RankInfo) -> None:
 
 
 def _has_checkpoints_only_in(config: Any, folder: Path) -> bool:
-    name = config.checkpoint.folder
+    name = config.checkpointer.folder
     return lookup.exists(Path(folder, name)) and not lookup.exists(Path(config.dump_folder, name))

@@ -53,11 +53,11 @@ class Position:
     """The last token of the piece before."""
 
 
-class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
+class FileLoader(upstream.BaseDataLoader):
     """Yields the batches of one rank. A resume reads only the current block again, and tokenizes only one piece."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(upstream.BaseDataLoader.Config):  # type: ignore[misc]
+    class Config(upstream.BaseDataLoader.Config):
         column: str = "text"
         split: str = "train"
         seed: int | None = 42
@@ -71,7 +71,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         """Whether it reads the files and rows of earlier releases (earlier/)."""
 
         def data_files(self) -> list[files.DataFile]:
-            found = find(self.dataset_path, self.column, self.is_earlier)
+            found = find(str(self.dataset_path), self.column, self.is_earlier)
             return found.train if self.split == "train" else found.validation
 
     def __init__(self, config: Config, *, dp_world_size: int, dp_rank: int, tokenizer: Any, **arguments: Any) -> None:

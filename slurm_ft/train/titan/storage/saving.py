@@ -44,7 +44,7 @@ class TitanStorage:
     def __init__(self, trainer: TitanReplica) -> None:
         object_collectives.sign_all()  # torchtitan also saves from threads of its own
         self._trainer = trainer
-        self._config = trainer.config.checkpoint
+        self._config = trainer.config.checkpointer
         self._info = trainer.info
         self._requests = SaveRequests(trainer)
         rollback = Rollback(trainer)
@@ -56,7 +56,8 @@ class TitanStorage:
         protection.update(folder=trainer.config.dump_folder)
         if self._writer.has_dcp:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
-        has_frozen_weights = not all(each.requires_grad for part in trainer.model_parts for each in part.parameters())
+        parameters = (each for part in trainer.engine.model_parts for each in part.parameters())
+        has_frozen_weights = not all(each.requires_grad for each in parameters)
         if self._config.last_save_in_hf and has_frozen_weights and not self._config.enable:
             # torchtitan may refuse to export them, and must say so before training.
             enabled_checkpointer(trainer, folder="final")

@@ -35,7 +35,7 @@ class CheckpointWriter:
     def __init__(self, trainer: TitanReplica, conditions: dict[str, str]) -> None:
         """`conditions` are the data and the settings with which this start trains (verification.py)."""
         self._trainer = trainer
-        self._config = trainer.config.checkpoint
+        self._config = trainer.config.checkpointer
         self._info = trainer.info
         self._conditions = conditions
         self._description = self._describe() if self._info.rank == 0 else None
@@ -110,7 +110,7 @@ class CheckpointWriter:
 
     def start_dcp(self) -> Callable[[], str]:
         """Starts torchtitan's checkpoint. The returned function waits for it, and returns its path or raises."""
-        checkpointer = self._trainer.checkpointer
+        checkpointer = self._trainer.engine.checkpointer
         step = self._trainer.step
         path = _absolute(checkpointer.path_of(step))
         stamp_text = self._stamp(own_format=False)
@@ -150,7 +150,7 @@ class CheckpointWriter:
     def export(self, final_began: float) -> str:
         """Writes the final model, and returns its path."""
         trainer = self._trainer
-        checkpointer = trainer.checkpointer if self.has_dcp else enabled_checkpointer(trainer, folder="final")
+        checkpointer = trainer.engine.checkpointer if self.has_dcp else enabled_checkpointer(trainer, folder="final")
         path = _absolute(checkpointer.path_of(trainer.step))
         if is_remote(path):
             self._write_model(checkpointer, path)

@@ -19,7 +19,8 @@ def train_step(trainer, batches):
 
 def finish(trainer):
     real_finish(trainer)
-    parts = [part.to_local() if hasattr(part, "to_local") else part for part in trainer.model_parts[0].parameters()]
+    [model] = trainer.engine.model_parts
+    parts = [part.to_local() if hasattr(part, "to_local") else part for part in model.parameters()]
     weights = torch.cat([part.detach().flatten() for part in parts])
     numpy.save(gate.FOLDER / f"weights-{trainer.info.replica}.npy", weights.numpy())
 

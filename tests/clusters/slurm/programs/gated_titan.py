@@ -32,7 +32,7 @@ def train_step(trainer, batches):
 def finish(trainer):
     real_finish(trainer)
     digest = hashlib.sha256()
-    for parameter in trainer.model_parts[0].parameters():
+    for parameter in trainer.engine.model_parts[0].parameters():
         local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
         digest.update(local.detach().numpy().tobytes())
     (FOLDER / f"weights-{trainer.info.replica}-{trainer.info.rank}").write_text(f"{trainer.step} {digest.hexdigest()}")

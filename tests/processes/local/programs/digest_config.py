@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train import config_registry, ft
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas.healing.catch_up import joiner
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
@@ -32,17 +33,16 @@ def _maybe_die(where: str) -> None:
 
 
 def small() -> Any:
-    config = config_registry.llama3_debugmodel()
-    config.model_spec.model.layers = config.model_spec.model.layers[:2]
-    config.training.seq_len = 16
-    config.training.local_batch_size = 1
+    config = config_registry.llama3_debugmodel(seq_len=16)
+    config.model.layers = config.model.layers[:2]
+    upstream.set_batch_size(config, 1)
     return config
 
 
 def _digest(trainer: Any) -> str:
     total = hashlib.sha256()
     states = trainer.state.weights()
-    optimizers = list(trainer.optimizers)
+    optimizers = list(trainer.engine.optim.optimizers)
     for fragment in getattr(trainer.sync, "_fragments", ()):
         states.append(fragment.original_parameters)
         optimizers.append(fragment._outer_optimizer)
@@ -74,21 +74,21 @@ Trainer.close = _digest_and_close  # type: ignore[method-assign]
 
 
 _loop = Trainer._loop
-_forward = Trainer.forward_backward_step
+_forward = upstream.Engine.forward_backward
 _start_quorum = ft.Manager.start_quorum
 _should_commit = ft.Manager.should_commit
 
 
 def _loop_with_kills(trainer: Any, *arguments: Any) -> bool:
     _trainer.append(trainer)
-    for optimizer in trainer.optimizers:
+    for optimizer in trainer.engine.optim.optimizers:
         optimizer.register_step_post_hook(lambda *_: _maybe_die("optimizer"))
     return _loop(trainer, *arguments)
 
 
-def _forward_or_die(trainer: Any, **kwargs: Any) -> Any:
+def _forward_or_die(engine: Any, **kwargs: Any) -> Any:
     _maybe_die("forward")
-    return _forward(trainer, **kwargs)
+    return _forward(engine, **kwargs)
 
 
 def _start_quorum_or_die(manager: Any, *arguments: Any, **kwargs: Any) -> None:
@@ -103,6 +103,6 @@ def _should_commit_or_die(manager: Any, *arguments: Any, **kwargs: Any) -> bool:
 
 
 Trainer._loop = _loop_with_kills  # type: ignore[method-assign]
-Trainer.forward_backward_step = _forward_or_die
+upstream.Engine.forward_backward = _forward_or_die
 ft.Manager.start_quorum = _start_quorum_or_die  # type: ignore[method-assign]
 ft.Manager.should_commit = _should_commit_or_die  # type: ignore[method-assign]

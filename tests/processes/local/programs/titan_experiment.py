@@ -18,46 +18,58 @@ import slurm_ft.train.patches.torchtitan_compat  # before anything else of torch
 # ruff: isort: split
 import datasets
 import torchtitan.train
-from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
+from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
-from torchtitan.models.common.attention import ScaledDotProductAttention
 
+from slurm_ft.train.patches.titan import upstream  # only to write one config for all versions
+
+HAS_ENGINE = upstream.BATCH_UNIT == "tokens"
 FOLDER = Path(os.environ["RUN_TEST"])
 """The test's directory. Its `data` subdirectory holds the training text."""
 
 
 def small() -> Any:
     datasets.config.HF_DATASETS_CACHE = FOLDER / f"cache-{os.environ['REPLICA_GROUP_ID']}"
-    config = llama3_torchft_debugmodel()
-    config.model_spec.model.layers = config.model_spec.model.layers[:2]
-    for layer in config.model_spec.model.layers:
-        layer.attention.inner_attention = ScaledDotProductAttention.Config()
+    config = upstream.debug_config(seq_len=16)
+    model = upstream.model_config(config)
+    model.layers = model.layers[:2]
+    upstream.use_sdpa(model)
+    upstream.unfuse_accumulation(model)
     config.hf_assets_path = str(Path(slurm_ft.train.__file__).with_name("assets"))
-    config.dataloader.dataset_path = str(FOLDER / "data")
+    upstream.set_dataset_path(config.dataloader, str(FOLDER / "data"))
     config.dump_folder = str(FOLDER / "outputs")
     config.training.steps = 50
-    config.training.seq_len = 16
-    config.training.local_batch_size = 1
-    config.training.mixed_precision_param = "float32"
-    config.training.disable_cuda_graphs = True
-    config.activation_checkpoint = None
+    upstream.set_batch_size(config, 1)
+    changes = {"precision.param_dtype": "float32", "activation_remat": None}
+    for field, value in (upstream.WITHOUT_GRAPHS | upstream.WITHOUT_GPU | changes).items():
+        upstream.set_field(config, field, value)
     config.comm.trace_buf_size = 0
-    config.profiler.enable_profiling = config.validator.enable = False
+    upstream.disable_traces(config)
     config.fault_tolerance.process_group = "gloo"
-    return config
+    return with_options(config) if HAS_ENGINE else config
+
+
+def with_options(config: Any) -> Any:
+    """From 0.4 on, torchtitan takes no fields from the command line, and heals only if there is a checkpointer."""
+    options = os.environ["EXPERIMENT_OPTIONS"].split()
+    config.checkpointer = TorchFTCheckpointManager.Config(load_only="--checkpoint.enable" not in options)
+    return upstream.parse_overrides(config, [option for option in options if option != "--checkpoint.enable"])
 
 
 def train_step(trainer: Any, batches: Any) -> None:
     is_victim = (os.environ["REPLICA_GROUP_ID"], os.environ["SLURM_FT_ATTEMPT"]) == ("1", "1")
-    if is_victim and trainer.step == 25:
+    step = trainer.engine.num_completed_steps + 1 if HAS_ENGINE else trainer.step
+    if is_victim and step == 25:
         os.kill(os.getpid(), signal.SIGKILL)
     _train_step(trainer, batches)
 
 
 def close(trainer: Any) -> None:
-    parameters = [parameter for part in trainer.model_parts for parameter in part.parameters()]
+    engine = trainer.engine if HAS_ENGINE else trainer
+    step = engine.num_completed_steps if HAS_ENGINE else trainer.step
+    parameters = [parameter for part in engine.model_parts for parameter in part.parameters()]
     shards = [parameter.to_local() if hasattr(parameter, "to_local") else parameter for parameter in parameters]
-    print("END", trainer.step, [round(shard.double().sum().item(), 6) for shard in shards], flush=True)
+    print("END", step, [round(shard.double().sum().item(), 6) for shard in shards], flush=True)
     _close(trainer)
 
 
@@ -68,5 +80,7 @@ if __name__ == "__main__":
     FaultTolerantTrainer.close = close
     flags = [f"--fault_tolerance.{name}" for name in ("replica_id", "group_size")]
     numbers = os.environ["REPLICA_GROUP_ID"], os.environ["NUM_REPLICA_GROUPS"]
-    sys.argv[1:1] = ["--module", "titan_experiment", "--config", "small", flags[0], numbers[0], flags[1], numbers[1]]
+    options = [flags[0], numbers[0], flags[1], numbers[1], *sys.argv[1:]]
+    os.environ["EXPERIMENT_OPTIONS"] = " ".join(options)  # torchtitan imports this file again
+    sys.argv[1:] = ["--module", "titan_experiment", "--config", "small", *([] if HAS_ENGINE else options)]
     torchtitan.train.main()

@@ -235,9 +235,8 @@ class TitanLoop(Loop):
         trainer = SimpleNamespace(
             info=self.info,
             group=collectives.replica(),
-            device=CPU,
+            engine=SimpleNamespace(device=CPU, optim=SimpleNamespace(optimizers=self.optimizer)),
             step=0,
-            optimizers=self.optimizer,
             config=SimpleNamespace(fault_tolerance=SimpleNamespace(min_replica_size=self.info.min_replicas)),
             overlappable_units=lambda: [[parameter] for parameter in self.model],
             gradient_accumulation_steps=1,

@@ -45,6 +45,7 @@ class MaskedAttention(InnerAttention):  # type: ignore[misc]
 
 
 def use_sdpa(model: Any) -> str:
+    """Replaces the attention kernels that need a GPU. Returns a description of the new one, or "" if there was none."""
     kinds = FlexInnerAttention.Config, VarlenInnerAttention.Config
     kernels = list(model.traverse(kinds))
     for path, kernel, attention, name in kernels:

@@ -1,6 +1,6 @@
 """Command-line options for torchtitan's configs.
 
-Only 0.3 has `--section.field VALUE` options. They are parsed here, so that a `titan` command works with all versions.
+torchtitan has no `--section.field VALUE` options. `titan` parses them here, also under their earlier names.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from contextvars import ContextVar
 from typing import Any
 
 from torchtitan.config import ConfigLoader
+from torchtitan.observability import metrics, profiler
 
-from slurm_ft.train.patches.titan.engine.arguments import Arguments
-from slurm_ft.train.patches.titan.engine.config import CONTEXT_LENGTH, microbatches, seq_len, set_batch_size
-from slurm_ft.train.patches.titan.engine.fields import field_name, get_field, set_field
-from slurm_ft.train.patches.titan.engine.release import release
+from slurm_ft.train.patches import titan
+from slurm_ft.train.patches.titan.earlier_names import current_name, path_of
+from slurm_ft.train.patches.titan.fields import read, write
+from slurm_ft.train.patches.titan.v0_5.arguments import Arguments
+from slurm_ft.train.patches.titan.v0_5.config import CONTEXT_LENGTH, microbatches, seq_len, set_batch_size
 
 LOADER_OPTIONS = {"override": 1, "output_dir": 1, "resume_step": 1, "comm_backend": 1, "print_config": 0}
 """torchtitan's own options, with their number of values."""
@@ -57,12 +59,12 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
 
     sequences = parsed.sequences
     must_split_batch = microbatches(config) != old_microbatches and MICROBATCH_TOKENS not in parsed.changed_sections
-    if must_split_batch and not sequences:  # a pipeline splits the batch, as in 0.3
+    if must_split_batch and not sequences:  # a pipeline splits the batch, and does not enlarge it
         sequences = old_tokens * old_microbatches // seq_len(config)
     if sequences is not None:
         set_batch_size(config, sequences)
     for flag, is_on in switches.items():
-        set_field(config, flag, is_on)
+        _switch(config, flag, is_on)
     for section in (config.training, *parsed.changed_sections.values()):
         dataclasses.replace(section)  # the constructor validates
     _prepared.set(config)
@@ -74,12 +76,12 @@ def _read_options(config: Any, arguments: Arguments) -> _Parsed:
     parsed = _Parsed()
     while arguments:
         option = arguments.take_option()
-        path = _path_of(option)
+        path = path_of(option)
         if path in LOADER_OPTIONS:
             parsed.loader_arguments.append(option.replace("_", "-"))
             for _ in range(LOADER_OPTIONS[path]):
                 parsed.loader_arguments.append(arguments.take_value(option, str))
-        elif path in ("training.seq_len", CONTEXT_LENGTH, field_name(CONTEXT_LENGTH)):
+        elif current_name(path) == CONTEXT_LENGTH:
             raise ValueError(f"{option} cannot change the model's length; use --seq-len")
         elif path == "training.global_batch_size":
             tokens = arguments.take_value(option, int) * seq_len(config)
@@ -91,15 +93,32 @@ def _read_options(config: Any, arguments: Arguments) -> _Parsed:
     return parsed
 
 
-def _path_of(option: str) -> str:
-    """Converts `--section.some-field` to `section.some_field`."""
-    return option.removeprefix("--").replace("-", "_")
+def former_flags() -> dict[str, tuple[str, type]]:
+    """Returns the flags that have become an optional section or an item of a list, with its field and its class."""
+    return {
+        "profiler.enable_profiling": ("profiler.trace", profiler.KinetoTraceProfiler.Config),
+        "profiler.enable_memory_snapshot": ("profiler.memory_snapshot", profiler.MemorySnapshotProfiler.Config),
+        "metrics.enable_tensorboard": ("metrics.loggers", metrics.TensorBoardLogger.Config),
+        "metrics.enable_wandb": ("metrics.loggers", metrics.WandBLogger.Config),
+    }
+
+
+def _switch(config: Any, flag: str, is_on: bool) -> None:
+    """Adds or removes the section or the item that stands for a former flag. One that is there keeps its settings."""
+    path, kind = titan.upstream.former_flags()[flag]
+    current = read(config, path)
+    if not isinstance(current, list):
+        write(config, path, (current or kind()) if is_on else None)
+    elif not is_on:
+        write(config, path, [item for item in current if not isinstance(item, kind)])
+    elif not any(isinstance(item, kind) for item in current):
+        write(config, path, [*current, kind()])
 
 
 def _open_sections(config: Any, arguments: list[str]) -> dict[str, bool]:
     """Creates the sections that have replaced a flag, if options need them. Returns the flags to set afterward.
 
-    As in 0.4, an option may set a field of a feature that stays off.
+    An option with an earlier name may set a field of a feature that stays off.
     """
     switches: dict[str, bool] = {}
     for argument in arguments:
@@ -107,14 +126,14 @@ def _open_sections(config: Any, arguments: list[str]) -> dict[str, bool]:
         if switch is not None:
             flag, is_on = switch
             switches[flag] = is_on
-    paths = [_path_of(argument.partition("=")[0]) for argument in arguments]
-    renamed = [field_name(path) for path in paths if field_name(path) != path]
-    for flag, (section, _) in release.SWITCHES.items():
+    paths = [path_of(argument.partition("=")[0]) for argument in arguments]
+    renamed = [current_name(path) for path in paths if current_name(path) != path]
+    for flag, (section, _) in titan.upstream.former_flags().items():
         has_options = any(path.startswith(f"{section}.") for path in renamed)
         if has_options:
-            switches.setdefault(flag, get_field(config, section) is not None)
+            switches.setdefault(flag, read(config, section) is not None)
         if has_options or switches.get(flag):
-            set_field(config, flag, True)
+            _switch(config, flag, True)
     return switches
 
 
@@ -128,19 +147,19 @@ def _as_switch(argument: str) -> tuple[str, bool] | None:
     """Returns the name and the value of a flag that this version has as a section."""
     if not argument.startswith("--"):
         return None
-    path = _path_of(argument)
+    path = path_of(argument)
     flag = _without_negation(path)
-    if flag not in release.SWITCHES:
+    if flag not in titan.upstream.former_flags():
         return None
     return flag, flag == path
 
 
 def _set_field(config: Any, option: str, arguments: Arguments) -> Any:
     """Sets the field of an option from the next argument, or as a flag. Returns its section."""
-    path = _path_of(option)
+    path = path_of(option)
     positive = _without_negation(path)
     is_negated = positive != path
-    *parents, name = field_name(positive).split(".")
+    *parents, name = titan.upstream.field_name(current_name(positive)).split(".")
     section = _find_section(config, parents, option)
     if is_negated and isinstance(getattr(section, name, None), bool):
         _assign(section, name, False, option)

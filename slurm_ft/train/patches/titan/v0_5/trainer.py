@@ -1,4 +1,4 @@
-"""torchtitan's Trainer with the attributes, hooks and step counter of 0.3."""
+"""torchtitan's Trainer and its engine, with the hooks that a replica needs."""
 
 from __future__ import annotations
 
@@ -6,29 +6,25 @@ import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any
 
 from torchtitan.components.optim.optim import GradientClipper
-from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.trainer import Trainer as StockTrainer
-from torchtitan.training_engine import TrainingEngine
+from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from slurm_ft.train.patches.titan.engine.checkpoint import checkpointed
-from slurm_ft.train.patches.titan.engine.release import release
-from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.wrapping import assign, require
+from slurm_ft.train.patches import titan
+from slurm_ft.train.patches.titan.v0_5.checkpoint import checkpointed
+from slurm_ft.train.patches.wrapping import require
 
 DATA_MESH = "dp"
-ALL_PASSES_AT_ONCE = True
-TOKEN_COUNTS = ("global_loss_token_counts", "global_routing_token_counts")
+"""The name of the mesh whose ranks read different data."""
 
 # At the import, so that the check before the queue finds a version that would bypass our overrides.
 require(TrainingEngine, "forward_backward", "initialize")
 require(StockTrainer, "engine_cls", "microbatch_generator", "train_step")
 
 
-class _Engine(TrainingEngine):  # type: ignore[misc]
+class Engine(TrainingEngine):  # type: ignore[misc]
     """Takes its step from the trainer. A heal can change it during the optimizer step, and the stock engine would
     then overwrite it with its own count."""
 
@@ -44,9 +40,6 @@ class _Engine(TrainingEngine):  # type: ignore[misc]
     @num_completed_steps.setter
     def num_completed_steps(self, _: int) -> None:
         self.step_running = False
-
-    def forward_backward(self, **batch: Any) -> Any:
-        return self.trainer.forward_backward_step(**batch)
 
     def initialize(self, *, extra_states: dict[str, Any], **arguments: Any) -> None:
         section = self.config.checkpointer
@@ -69,62 +62,24 @@ class Clipper(GradientClipper):  # type: ignore[misc]
         return self.wrapper(original, *args, **kwargs) if self.wrapper else original(*args, **kwargs)
 
 
-def _of_engine(name: str) -> Any:
-    return property(lambda self: getattr(self.engine, name), lambda self, value: assign(self.engine, name, value))
-
-
 class Trainer(StockTrainer):  # type: ignore[misc]
-    """The caller increments `step` before each `train_step`."""
+    """Counts the training steps itself, in `step`. The caller increments it before each `train_step`."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(StockTrainer.Config):  # type: ignore[misc]
-        @property
-        def checkpoint(self) -> Any:
-            return self.checkpointer
-
-        @property
-        def model_spec(self) -> Any:
-            model = component_class(self.model)
-            return SimpleNamespace(
-                model=self.model,
-                name=model.__name__,
-                state_dict_adapter=model.state_dict_adapter_cls,
-                fragment_fn=getattr(model, "_fragment", fragment_llm),
-            )
-
-    checkpointer = _of_engine("checkpointer")
-    device = _of_engine("device")
-    model_config = _of_engine("model_config")
-    model_parts = _of_engine("model_parts")
-    ntokens_seen = _of_engine("ntokens_seen")
-    parallel_dims = _of_engine("parallelism_context")
-    pp_has_last_stage = _of_engine("pp_has_last_stage")
-    pp_schedule = _of_engine("pp_schedule")
-    gc_handler = SimpleNamespace(run=lambda step: None)  # the engine collects garbage itself
+        pass
 
     def __init__(self, config: Config) -> None:
         self.step = 0
         super().__init__(config)
-        optim = self.engine.optim
-        self.optimizers = optim.optimizers
-        self.lr_schedulers = optim.lr_schedulers
-        self.num_pipeline_parallel_microbatches = self.num_pp_microbatches
 
-    def engine_cls(self, config: Config, **arguments: Any) -> _Engine:
-        self.engine = _Engine(self, config, **arguments)
-        self.init_distributed()
+    def engine_cls(self, config: Config, **arguments: Any) -> Engine:
+        self.engine = Engine(self, config, **arguments)
+        self.on_process_group()
         return self.engine
 
-    def init_distributed(self) -> Any:
+    def on_process_group(self) -> None:
         """Called when the replica's process group exists, before the model is built."""
-        return self.parallel_dims
-
-    def batch_generator(self, loader: Any) -> Any:
-        return self.microbatch_generator(loader)
-
-    def forward_backward_step(self, **batch: Any) -> Any:
-        """Runs all accumulation steps of a training step."""
-        return TrainingEngine.forward_backward(self.engine, **batch)
 
     def train_step(self, data_iterator: Any) -> None:
         metrics = self.metrics_processor
@@ -147,13 +102,23 @@ class Trainer(StockTrainer):  # type: ignore[misc]
 
 
 def pass_result(trainer: Trainer, loss: Any, results: list[Any], has_metrics: bool) -> Any:
+    """Stands in for a call of forward_backward() that has this loss, and the work of the calls with `results`.
+
+    `has_metrics` says whether the further metrics of their losses add up to those of the step.
+    """
     trainer.engine.loss = loss
     loss_metrics = [group for result in results for group in result.loss_metrics] if has_metrics else []
-    return release.joined_result(loss, loss_metrics, results)
+    return titan.upstream.joined_result(loss, loss_metrics, results)
+
+
+def joined_result(loss: Any, loss_metrics: list[Any], results: list[Any]) -> Any:
+    """Returns a result of forward_backward() that stands for the work of all `results`."""
+    return ForwardBackwardResult(loss, loss_metrics, num_flops=sum(result.num_flops for result in results))
 
 
 @contextlib.contextmanager
 def around_clipping(trainer: Trainer, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Routes the stock clipping through `wrapper(original, ...)`. A config's own may keep a state, and is left out."""
     clipper = trainer.engine.optim.gradient_clipper
     if not isinstance(clipper, Clipper):
         yield
@@ -166,6 +131,7 @@ def around_clipping(trainer: Trainer, wrapper: Callable[..., Any]) -> Iterator[N
 
 
 def replayed_steps(config: Any) -> float:
+    """Returns how many steps torchtitan's `sdc_replayer` checks after a start or a load."""
     section = config.sdc_replayer
     if section is None:
         return 0
@@ -174,6 +140,7 @@ def replayed_steps(config: Any) -> float:
 
 @contextlib.contextmanager
 def replaying(trainer: Trainer, is_on: bool) -> Iterator[None]:
+    """Makes the replayer check the next call of forward_backward(), or skip it, whatever its own schedule."""
     replayer = trainer.engine.sdc_replayer
     replayer.reset_schedule()  # it checks the first call after this
     trainer.engine.sdc_replayer = replayer if is_on else None
@@ -184,6 +151,7 @@ def replaying(trainer: Trainer, is_on: bool) -> Iterator[None]:
 
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:
+    """Returns the counters from which the optimizer step updates the expert biases of these modules."""
     counts = []
     for module in modules:
         if getattr(module, "load_balance_coeff", None) is not None:

@@ -23,10 +23,14 @@ from torchtitan.components.data.types import DatasetBuildContext, TokenizedTrain
 from slurm_ft.train.patches.datasets import FILE_FORMATS
 
 LOADER_ARGUMENTS: dict[str, Any] = {}
+"""What a data loader must be built with, so that it can return its state after any batch."""
 LIMITS_DOCUMENTS = True
+"""Whether loader configs have `max_num_documents`, after which the rest of a batch is padding."""
 
 
 class BaseDataLoader(StockLoader):  # type: ignore[misc]
+    """The base of slurm-ft's loaders, whose config has the field that `--dataset-path` sets."""
+
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(StockLoader.Config):  # type: ignore[misc]
         dataset_path: str | None = None
@@ -66,6 +70,7 @@ def _packed(loader: Any) -> Any:
 
 
 def reads_plain_text(loader: Any, split: str) -> bool:
+    """Returns whether a loader config is torchtitan's for this split of C4. For validation, from the Hub only."""
     is_stock = (
         type(loader) is GrainDataLoader.Config
         and type(loader.dataset) is ConcatThenSplitPackingConfig
@@ -79,21 +84,31 @@ def reads_plain_text(loader: Any, split: str) -> bool:
     return any(dataset == dataclasses.replace(DATASETS[name], source=dataset.source) for name in ("c4", "c4_test"))
 
 
+def packing_extras(loader: Any) -> list[str]:
+    """Returns the fields that such a loader config sets, and that a Packer ignores."""
+    defaults = {"balancer": None, "per_sample_pad_multiple": 1}
+    return [name for name, default in defaults.items() if getattr(loader, name, default) != default]
+
+
 def chat_function(loader: Any) -> Callable[[Any], Any] | None:
+    """Returns what makes messages of a record, if the loader config reads chats through `datasets`."""
     dataset = _packed(loader)
     uses_datasets = hasattr(getattr(dataset, "source", None), "load_dataset_kwargs")
     return getattr(dataset.processor, "messages_fn", None) if uses_datasets else None
 
 
 def reads_repository(loader: Any) -> bool:
+    """Returns whether a chat loader names a dataset, rather than a format and files."""
     return _packed(loader).source.path not in FILE_FORMATS
 
 
 def subset(loader: Any) -> Any:
+    """Returns the name of the part of its dataset that a chat loader asks for, or None."""
     return _packed(loader).source.name
 
 
 def set_data_files(loader: Any, kind: str, paths: list[str], **options: str) -> None:
+    """Makes a chat loader read these files of one format."""
     loader.dataset = copy.deepcopy(loader.dataset)
     source = _packed(loader).source
     source.path = kind
@@ -101,6 +116,7 @@ def set_data_files(loader: Any, kind: str, paths: list[str], **options: str) -> 
 
 
 def dataset_name(loader: Any) -> str:
+    """Returns a name for the data of a loader config that stays the same when the data is moved."""
     parts = []
     for source in _sources(loader):
         paths = getattr(source, "patterns", None) or [getattr(source, "path", "")]
@@ -109,10 +125,12 @@ def dataset_name(loader: Any) -> str:
 
 
 def repeats(loader: Any) -> bool:
+    """Returns whether the data of a loader config never ends."""
     return bool(getattr(loader, "repeat", False) or getattr(loader, "infinite", False))
 
 
 def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
+    """Returns the number and length of a batch's sequences, given the arguments that a loader is built with."""
     tokens = arguments["num_tokens_per_microbatch"]
     length = arguments["max_context_length"]
     if tokens % length:
@@ -121,6 +139,8 @@ def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
 
 
 class Packer:
+    """Makes batches of segments: tokens that attend to each other, and one more as the last label."""
+
     def __init__(self, loader: Any, arguments: Mapping[str, Any]) -> None:
         self._tokens: int = arguments["num_tokens_per_microbatch"]
         self._length: int = arguments["max_context_length"]
@@ -135,16 +155,20 @@ class Packer:
         self._collate = TextCollator.Config().build(context=context)
 
     def room(self, tokens: int, segments: int) -> int:
+        """Returns how long the next segment may be, in a batch that holds this much. 0 means that it is full."""
         return 0 if segments == self._max_segments else min(self._length, self._tokens - tokens)
 
     def padding(self, tokens: int) -> float:
+        """Returns the share of padding in a batch that holds this much."""
         return 1 - tokens / self._tokens
 
     def batch(self, segments: list[list[int]]) -> Any:
+        """Pads a batch that is not full."""
         return self._collate([TextSequence(input_ids=row[:-1], labels=row[1:]) for row in map(numpy.array, segments)])
 
 
 def make_batch(inputs: Any, positions: Any, labels: Any) -> Any:
+    """Returns what a loader yields, from tensors with one row per sequence."""
     return TokenizedTrainingMicrobatch(
         input=inputs.flatten(),
         labels=labels.flatten(),

@@ -417,9 +417,9 @@ PATCHES = {
         without="a donor can crash, because it reads weights for a peer while FSDP gathers them",
     ),
     "peer_state": _torchtitan(
-        target="TorchFTCheckpointManager.__init__",
+        target="TorchFTCheckpointManager.__init__ and TrainingEngine.optim_step",
         reason="Sends healing peers the current state, without a collective.",
-        without="a healed replica gets the initial learning rate and diverges",
+        without="a healed replica gets the initial learning rate or keeps its own step, and diverges",
         required=True,
     ),
     "cpu_device": _torchtitan(

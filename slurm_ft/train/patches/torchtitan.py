@@ -41,4 +41,26 @@ def patch_peer_state(module: Any, make_state: Callable[..., Any]) -> None:
                 functions.pop("set_state_dict_fns", None)
             trainer = parts["states" if "states" in parts else "extra_states"]["train_state"]
             state = make_state(parts["model_parts"], parts["optimizers"], parts["lr_schedulers"], trainer)
-            manager.register_state_dict_fn("titan", state.load_state_dict, state.state_dict)
+            load = state.load_state_dict
+            if hasattr(trainer, "optim_step"):
+                load = _keeping_healed_step(trainer, load)
+            manager.register_state_dict_fn("titan", load, state.state_dict)
+
+
+def _keeping_healed_step(engine: Any, load: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Returns `load` for a training engine, which would overwrite a step that is loaded during its optimizer step."""
+    healed_steps: list[int] = []
+
+    def load_and_note(state: Any) -> None:
+        load(state)
+        healed_steps.append(engine.num_completed_steps)
+
+    @wrap("peer_state", engine, "optim_step")
+    def optim_step(original: Any) -> Any:
+        healed_steps.clear()
+        result = original()
+        if healed_steps:  # the donor was in its optimizer step too, and had not counted it yet
+            engine.num_completed_steps = healed_steps[-1] + 1
+        return result
+
+    return load_and_note

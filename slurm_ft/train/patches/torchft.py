@@ -89,7 +89,8 @@ def wrap_store_client(module: Any, wrapper: Callable[..., Any]) -> None:
 @applying("store_address")
 def patch_store_address(module: Any, host: Callable[[], str]) -> None:
     """Makes process groups advertise their stores at `host()`. `module` is torchft.process_group."""
-    if hasattr(module.ProcessGroup, "get_reconfigure_handle"):  # torchft 0.2 uses the address of the replica's store
+    # torchft 0.2 uses the address of the replica's store, and may inherit a method of this name from torch.
+    if "get_reconfigure_handle" in vars(module.ProcessGroup):
         replace("store_address", module, "socket", SimpleNamespace(**{**vars(socket), "gethostname": host}))
 
 

@@ -17,7 +17,7 @@ SUPPORTED_VERSIONS = {
     "torch": tuple(f"2.{minor}" for minor in range(6, 17)),
     "torchft": ("0.2.0", "0.3.1"),
     "torchtitan": ("0.3.0", "0.4.0", "0.5.0"),
-    "datasets": ("4.7", "5.2"),
+    "datasets": ("4.7", "5.3"),
     "accelerate": ("1.16",),
     "transformers": (*(f"4.{minor}" for minor in range(52, 58)), *(f"5.{minor}" for minor in range(28))),
     "lightning": ("2.4", "2.5", "2.6"),

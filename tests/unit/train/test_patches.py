@@ -159,6 +159,12 @@ def test_link_test_connects_a_group_of_either_torchft(attribute):
     assert group._pg == ("store", 1, 2) and torchft_internals.was_configured(group)
 
 
+def test_torchft_0_2_needs_no_store_address_with_a_new_torch(capsys):
+    base = type("ProcessGroup", (), {"get_reconfigure_handle": print})
+    torchft.patch_store_address(SimpleNamespace(ProcessGroup=type("ProcessGroup", (base,), {})), lambda: "10.0.0.7")
+    assert "failed" not in capsys.readouterr().err
+
+
 def test_store_of_torchft_0_3_is_advertised_by_address():
     module = SimpleNamespace(socket=socket, ProcessGroup=SimpleNamespace(get_reconfigure_handle=print))
     torchft.patch_store_address(module, lambda: "10.0.0.7")

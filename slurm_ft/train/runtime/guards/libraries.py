@@ -29,5 +29,5 @@ def check_libraries() -> None:
         if names := missing(NEEDED, package):
             refuse(
                 f"{subject} {', '.join(names)}, without which slurm-ft cannot recover correctly",
-                f"install a supported version ({describe_supported(package)})",
+                f"install a release that slurm-ft supports, which are {describe_supported(package)}",
             )

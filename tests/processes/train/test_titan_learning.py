@@ -72,8 +72,8 @@ def test_a_heal_of_lora_moves_no_frozen_weights(start_run, in_fork, language, mo
     keeps_frozen = () if titan_workers.HAS_ENGINE else ("--parallelism.spmd_backend", "partial_dtensor")
     train(run, "learning_workers:lora", *language, *mode, *keeps_frozen, "--steps=8", kill_at=5)
     moved = [event["bytes"] for event in run.agent.events if event["type"] == "transfer"]
-    frozen = 5e5 if titan_workers.HAS_ENGINE else 11e6  # bytes
-    assert moved and max(moved) < frozen / 4
+    limit = 125e3 if titan_workers.HAS_ENGINE else 1e6  # the frozen weights have 0.5 MB and 11 MB
+    assert moved and max(moved) < limit
     in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
 
 

@@ -219,7 +219,7 @@ def test_dashboard_queries_only_exported_metrics() -> None:
     parts = {re.sub(r"_(bucket|sum|count)$", "", name) if name not in METRICS else name for name in queried}
     assert parts <= METRICS.keys()
     unseen = METRICS.keys() - parts
-    assert unseen == {"slurm_ft_committed_steps_total", "slurm_ft_missed_job_info"}
+    assert unseen == {"slurm_ft_committed_steps_total"}
     assert {item["name"] for item in DASHBOARD["templating"]["list"]} == {"datasource", "run"}
     assert all(panel["datasource"]["uid"] == "${datasource}" for panel in DASHBOARD["panels"] if "targets" in panel)
 

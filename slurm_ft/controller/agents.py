@@ -30,7 +30,7 @@ partitioned node has fenced its ranks from the Lighthouse."""
 
 
 @dataclass
-class Peer:
+class AgentRecord:
     """An agent that has sent its hello. Its silence is measured from `quiet_until`, in monotonic seconds."""
 
     replica: int
@@ -45,35 +45,35 @@ class Peer:
         return self.replica, self.step, self.index
 
 
-class Peers:
+class AgentRegistry:
     """The agents of a run by connection name. Operations on one replica do not scan the others."""
 
     def __init__(self, server: AgentServer, heartbeat_interval: float = 1.0) -> None:
         self._server = server
         self._slack = heartbeat_interval - 1.0  # the timeouts assume one heartbeat per second
         self.heartbeat_interval = heartbeat_interval
-        self._peers: dict[bytes, Peer] = {}
+        self._agents: dict[bytes, AgentRecord] = {}
         self._names: dict[int, list[bytes]] = {}  # by replica
         self._expected: set[bytes] = set()  # the names of the placeholders
         self._departed = Counter[int]()  # the agents of each replica's job step that have exited as they were told to
         self._hello_requests: dict[bytes, float] = {}  # times of recent `Identify` commands
         self._quiet_from = float("-inf")  # lower bound of every `quiet_until`
 
-    def get(self, name: bytes) -> Peer | None:
-        return self._peers.get(name)
+    def get(self, name: bytes) -> AgentRecord | None:
+        return self._agents.get(name)
 
-    def of(self, replica: int) -> list[tuple[bytes, Peer]]:
-        return [(name, self._peers[name]) for name in self._names.get(replica, ())]
+    def of(self, replica: int) -> list[tuple[bytes, AgentRecord]]:
+        return [(name, self._agents[name]) for name in self._names.get(replica, ())]
 
-    def add(self, name: bytes, peer: Peer) -> None:
+    def add(self, name: bytes, agent: AgentRecord) -> None:
         """Registers an agent, replacing any earlier agent or placeholder in the same position."""
-        for other, existing in self.of(peer.replica):
-            if other == name or existing.index == peer.index:
+        for other, existing in self.of(agent.replica):
+            if other == name or existing.index == agent.index:
                 self.drop(other)
-        self._peers[name] = peer
-        self._departed.pop(peer.replica, None)
-        self._quiet_from = min(self._quiet_from, peer.quiet_until)
-        self._names.setdefault(peer.replica, []).append(name)
+        self._agents[name] = agent
+        self._departed.pop(agent.replica, None)
+        self._quiet_from = min(self._quiet_from, agent.quiet_until)
+        self._names.setdefault(agent.replica, []).append(name)
 
     def expect(self, replica: Replica, suspect: str, silent_for: float) -> None:
         """Adds placeholders for a replica's agents. One on the node `suspect` starts with `silent_for` seconds of
@@ -83,64 +83,64 @@ class Peers:
             name = b"expected.%d.%d" % (replica.id, index)
             host = replica.hosts[index]
             quiet_until = now - max(0.0, silent_for) if host == suspect else now + self._slack
-            self.add(name, Peer(replica.id, replica.step, index, host, quiet_until))
+            self.add(name, AgentRecord(replica.id, replica.step, index, host, quiet_until))
             self._expected.add(name)
 
     @property
     def names(self) -> KeysView[bytes]:
-        return self._peers.keys()
+        return self._agents.keys()
 
     @property
     def connected(self) -> int:
         """The number of agents, excluding placeholders."""
-        return len(self._peers) - len(self._expected)
+        return len(self._agents) - len(self._expected)
 
     @property
     def missing(self) -> set[str]:
         """The nodes whose agents have not reconnected yet."""
-        return {self._peers[name].host for name in self._expected}
+        return {self._agents[name].host for name in self._expected}
 
     def expects_others(self, replica: int, index: int) -> bool:
         """Returns whether an agent of the replica other than this one has not reconnected yet."""
-        return any(name in self._expected for name, peer in self.of(replica) if peer.index != index)
+        return any(name in self._expected for name, agent in self.of(replica) if agent.index != index)
 
     @property
     def positions(self) -> set[Position]:
-        return {(peer.replica, peer.index) for peer in self._peers.values()}
+        return {(agent.replica, agent.index) for agent in self._agents.values()}
 
     def has_step(self, replica: int, step: int) -> bool:
         """Returns whether any agent of this job step is registered."""
-        return any(peer.step == step for _, peer in self.of(replica))
+        return any(agent.step == step for _, agent in self.of(replica))
 
     def jit_states(self, replica: Replica) -> set[JitState]:
         """Returns the states of the replica's agents that can write a just-in-time checkpoint, or are doing so."""
-        return {peer.jit for _, peer in self.of(replica.id) if peer.step == replica.step} - {"", "listening"}
+        return {agent.jit for _, agent in self.of(replica.id) if agent.step == replica.step} - {"", "listening"}
 
     def has_listeners(self, replica: Replica) -> bool:
         """Returns whether ranks of the replica want to be told before they are stopped."""
-        return any(peer.jit == "listening" and peer.step == replica.step for _, peer in self.of(replica.id))
+        return any(agent.jit == "listening" and agent.step == replica.step for _, agent in self.of(replica.id))
 
-    def mark_seen(self, peer: Peer, now: float) -> None:
-        peer.quiet_until = now + self._slack
+    def mark_seen(self, agent: AgentRecord, now: float) -> None:
+        agent.quiet_until = now + self._slack
 
     def mark_all_seen(self, now: float) -> None:
-        for peer in self._peers.values():
-            self.mark_seen(peer, now)
+        for agent in self._agents.values():
+            self.mark_seen(agent, now)
 
     def mark_disconnected(self, name: bytes, now: float) -> None:
         """Backdates the agent's last heartbeat so that its node is probed at once. A live agent reconnects
         immediately."""
-        if peer := self._peers.get(name):
-            peer.quiet_until = min(peer.quiet_until, now - PROBE_AFTER)
-            self._quiet_from = min(self._quiet_from, peer.quiet_until)
+        if agent := self._agents.get(name):
+            agent.quiet_until = min(agent.quiet_until, now - PROBE_AFTER)
+            self._quiet_from = min(self._quiet_from, agent.quiet_until)
 
-    def silent(self, now: float, longer_than: float) -> list[tuple[bytes, Peer, float]]:
+    def silent(self, now: float, longer_than: float) -> list[tuple[bytes, AgentRecord, float]]:
         """Returns the agents that have been silent for more than `longer_than` seconds, each with its silence."""
         if now - self._quiet_from <= longer_than:
             return []  # the common case, without a scan
-        self._quiet_from = min((peer.quiet_until for peer in self._peers.values()), default=now)
-        silences = ((name, peer, now - peer.quiet_until) for name, peer in self._peers.items())
-        return [(name, peer, silence) for name, peer, silence in silences if silence > longer_than]
+        self._quiet_from = min((agent.quiet_until for agent in self._agents.values()), default=now)
+        silences = ((name, agent, now - agent.quiet_until) for name, agent in self._agents.items())
+        return [(name, agent, silence) for name, agent, silence in silences if silence > longer_than]
 
     def half_are_responsive(self, now: float, within: float, own_host: str) -> bool:
         """Returns whether at most half of the agents have been silent for more than `within` seconds.
@@ -148,22 +148,22 @@ class Peers:
         Agents on `own_host` count as responsive, because no partition can separate them from the controller.
         So do those that have left a job step which is ending, or its last silent agent would outvote the head.
         """
-        silent = sum(peer.host != own_host for _, peer, _ in self.silent(now, within))
+        silent = sum(agent.host != own_host for _, agent, _ in self.silent(now, within))
         departed = sum(count for replica, count in self._departed.items() if self._names[replica])
-        return 2 * silent <= len(self._peers) + departed
+        return 2 * silent <= len(self._agents) + departed
 
     def mark_departed(self, name: bytes) -> None:
-        self._departed[self._peers[name].replica] += 1
+        self._departed[self._agents[name].replica] += 1
         self.drop(name)
 
     def drop(self, name: bytes) -> None:
-        if peer := self._peers.pop(name, None):
-            self._names[peer.replica].remove(name)
+        if agent := self._agents.pop(name, None):
+            self._names[agent.replica].remove(name)
             self._expected.discard(name)
 
     def drop_step(self, replica: int, step: int) -> None:
-        for name, peer in self.of(replica):
-            if peer.step == step:
+        for name, agent in self.of(replica):
+            if agent.step == step:
                 self.drop(name)
 
     def request_hello(self, name: bytes) -> None:
@@ -187,14 +187,14 @@ class Peers:
 
     def send_to_replica(self, replica: Replica, message: Command) -> bool:
         """Sends a command to all agents of the replica's current job step. Returns False if there are none."""
-        names = [name for name, peer in self.of(replica.id) if peer.step == replica.step]
+        names = [name for name, agent in self.of(replica.id) if agent.step == replica.step]
         for name in names:
             self._server.send(name, message)
         return bool(names)
 
     def send_to_host(self, replica: int, index: int, message: Command) -> bool:
         """Sends a command to the agent on one node of a replica. Returns False if there is none."""
-        names = [name for name, peer in self.of(replica) if peer.index == index]
+        names = [name for name, agent in self.of(replica) if agent.index == index]
         for name in names:
             self._server.send(name, message)
         return bool(names)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
@@ -123,7 +123,7 @@ class Controller:
         self.files = IOThread("files")
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
         self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock, run_dir=str(paths.root))
-        self.peers = Peers(server, heartbeat_interval(self._agent_count))
+        self.agents = AgentRegistry(server, heartbeat_interval(self._agent_count))
         self._comment = JobComment(launcher.allocation)
         launcher.note = self.supervisor.note
 
@@ -152,13 +152,13 @@ class Controller:
         self._hangs = hangs
         self._prober = HostProber(self.tasks.spawn)
         self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)
-        self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
-        self.liveness = LivenessMonitor(spec, supervisor, self.peers, self._prober, self._launcher.can_probe_hosts)
+        self.failures = FailureDetector(self.paths, spec, supervisor, self.agents, self.training, hangs, self._clock)
+        self.liveness = LivenessMonitor(spec, supervisor, self.agents, self._prober, self._launcher.can_probe_hosts)
         self.checkpoints = CheckpointCoordinator(
             self.paths,
             spec,
             supervisor,
-            self.peers,
+            self.agents,
             self._clock,
             self.recorder.writer,
             hangs.all_ranks_wait,
@@ -175,19 +175,19 @@ class Controller:
         spawn = self.tasks.spawn
         self.keepers = Keepers(paths, spec, launcher, supervisor.record)
         list_stored = partial(stored_checkpoints, paths, spec)
-        self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers, list_stored)
-        self.jit = JitTracker(supervisor, self.peers, self.training, uses_keepers=lambda: self.write_behind.is_needed)
-        self.standbys = Standbys(paths, spec, launcher, self.peers.send, spawn)
+        self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.agents, self.keepers, list_stored)
+        self.jit = JitTracker(supervisor, self.agents, self.training, uses_keepers=lambda: self.write_behind.is_needed)
+        self.standbys = Standbys(paths, spec, launcher, self.agents.send, spawn)
         self.steps = Steps(
-            paths, launcher, self.peers, self.standbys, spawn, self._on_step_exit, self.jit.protect_survivors
+            paths, launcher, self.agents, self.standbys, spawn, self._on_step_exit, self.jit.protect_survivors
         )
-        self.deputy = Deputy(paths, launcher, self.peers.send, spawn)
+        self.deputy = Deputy(paths, launcher, self.agents.send, spawn)
         self.staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, self.recorder.wakeup.set)
         self._effects = ClusterEffects(
             policy=spec.policy,
             lease=self.lease,
             recorder=self.recorder,
-            peers=self.peers,
+            agents=self.agents,
             steps=self.steps,
             staging=self.staging,
             training=self.training,
@@ -208,14 +208,14 @@ class Controller:
             policy=spec.policy,
             supervisor=supervisor,
             effects=self._effects,
-            save_requests=SaveRequests(self.peers),
+            save_requests=SaveRequests(self.agents),
             local=self._is_one_machine,
             check_preemption=lambda: self.preemption.on_signal(),  # each of the two calls the other
             job_ends=lambda: self._comment.ends,
             is_job_step=bool(job_id) and not is_batch_script,
             takes_requests=lambda: bool(self.checkpoints.program_defaults),
         )
-        self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.peers, self.stopper, self.tasks.spawn)
+        self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.agents, self.stopper, self.tasks.spawn)
         self.save_budget = SaveBudget(
             spec=spec,
             estimate=SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command)),
@@ -243,9 +243,9 @@ class Controller:
         spawn = self.tasks.spawn
         self.memory_release = MemoryRelease(self.paths, spec.policy, supervisor, self.write_behind, self.keepers, spawn)
         self.network_tests = NetworkTests(spec, self._launcher.allocation, supervisor, spawn)
-        self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
-        self.survivors = SurvivorNotifier(supervisor, self.peers, self.training, spawn)
-        self.protection = ProtectionTracker(spec, supervisor, self.peers, self.checkpoints, self.keepers.copies)
+        self.moves = MoveCoordinator(spec.policy, supervisor, self.agents, self.checkpoints.catalog)
+        self.survivors = SurvivorNotifier(supervisor, self.agents, self.training, spawn)
+        self.protection = ProtectionTracker(spec, supervisor, self.agents, self.checkpoints, self.keepers.copies)
 
     def _create_inputs(self, session: str) -> None:
         """Creates the parts that feed the others: from the agents' messages, and at startup from the event log."""
@@ -257,17 +257,17 @@ class Controller:
             supervisor=self.supervisor,
             lease=self.lease,
             recorder=self.recorder,
-            peers=self.peers,
+            agents=self.agents,
             deliveries=Deliveries(self._spec.replica.ranks_per_host),
             prober=self._prober,
             steps=self.steps,
             standbys=self.standbys,
             deputy=self.deputy,
-            confirmations=Confirmations(self.peers, self.lease, majority, held_back),
+            confirmations=Confirmations(self.agents, self.lease, majority, held_back),
             final_saves=FinalSaves(
                 policy,
                 self.supervisor,
-                self.peers,
+                self.agents,
                 self.training,
                 self._hangs,
                 self._clock,
@@ -296,7 +296,7 @@ class Controller:
             lease=self.lease,
             supervisor=self.supervisor,
             recorder=self.recorder,
-            peers=self.peers,
+            agents=self.agents,
             dispatcher=self.dispatcher,
             steps=self.steps,
             keepers=self.keepers,
@@ -337,15 +337,15 @@ class Controller:
         state = self.supervisor.get_state
         record = self.supervisor.record
         note = self.supervisor.note
-        injector = Injector(paths, spec, self.recorder.writer, self.peers, state, record)
+        injector = Injector(paths, spec, self.recorder.writer, self.agents, state, record)
         return [
             partial(self.dispatcher.run, self.server),
             self._run_ticks,
             lambda: keep_published(paths.endpoint, self.server.endpoint, files, self.lease),
-            partial(poll_requests, paths, files, self.peers, self.stopper, injector.inject, note, self._flush_events),
+            partial(poll_requests, paths, files, self.agents, self.stopper, injector.inject, note, self._flush_events),
             partial(self.moves.poll_requests, paths, files, self.recorder.writer),
             partial(watch_drains, spec, self._launcher.allocation, state, record),
-            partial(self.state_writer.run, self.lease, self.peers.heartbeat_interval),
+            partial(self.state_writer.run, self.lease, self.agents.heartbeat_interval),
             self.startup.refresh_history_cache,
             self.node_records.run,
             SpareWatch(spec, self._launcher, state, record).run,
@@ -421,7 +421,7 @@ class Controller:
                 self.failures.reset_timers(now)
             self._ticked_at = now
             self.check_timers(now)
-            if now - scanned_at >= self.peers.heartbeat_interval / 2:
+            if now - scanned_at >= self.agents.heartbeat_interval / 2:
                 scanned_at = now
                 self.scan_replicas(now)
                 self.recorder.wakeup.set()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from slurm_ft.controller.agents import Peers, shutdown_command
+from slurm_ft.controller.agents import AgentRegistry, shutdown_command
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, NOT_RESPONDING
@@ -28,7 +28,7 @@ class ClusterEffects:
     policy: Policy
     lease: LeaseHolder
     recorder: Recorder
-    peers: Peers
+    agents: AgentRegistry
     steps: Steps
     staging: Staging
     training: TrainingTracker
@@ -70,7 +70,7 @@ class ClusterEffects:
         command: protocol.Start = {
             "type": "start",
             "attempt": replica.attempt,
-            "every": self.peers.heartbeat_interval,
+            "every": self.agents.heartbeat_interval,
             "first_host": replica.addresses[0],
             "port": replica.agents[0],
             "kept": replica.failure is None or not replica.failure.diverged,
@@ -80,11 +80,11 @@ class ClusterEffects:
         for host in replica.hosts:
             if seconds := self.injected_link_seconds(host):
                 command.setdefault("links_down", {})[host] = seconds
-        self.peers.send_to_replica(replica, command)
+        self.agents.send_to_replica(replica, command)
 
     def clear_ranks(self, replica: Replica) -> None:
         hung = replica.failure is not None and replica.failure.hung
-        self.peers.send_to_replica(
+        self.agents.send_to_replica(
             replica, {"type": "clear", "attempt": replica.attempt, "grace": self.policy.kill_grace, "stacks": hung}
         )
 
@@ -93,5 +93,5 @@ class ClusterEffects:
             return
         if self.cancelled:
             grace = min(grace, self.policy.kill_grace)
-            self.peers.send_to_replica(replica, {**shutdown_command(replica, grace), "jit": False})
+            self.agents.send_to_replica(replica, {**shutdown_command(replica, grace), "jit": False})
         self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))

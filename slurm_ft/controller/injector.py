@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.requests import InjectRequest
 from slurm_ft.core.event_data import RecordEvent
@@ -68,14 +68,14 @@ class Injector:
         paths: RunPaths,
         spec: RunSpec,
         events: EventWriter,
-        peers: Peers,
+        agents: AgentRegistry,
         state: Callable[[], RunState],
         record: RecordEvent,
     ) -> None:
         self._paths = paths
         self._spec = spec
         self._log = events
-        self._peers = peers
+        self._agents = agents
         self._state = state
         self._record = record
 
@@ -97,7 +97,7 @@ class Injector:
             respond(error="this run has no link between replicas; `partition` disconnects a whole node")
         else:
             index = request.rank // replicas[replica].ranks_per_host
-            if not self._peers.send_to_host(replica, index, {"type": "inject", **fault}):
+            if not self._agents.send_to_host(replica, index, {"type": "inject", **fault}):
                 respond(error=f"rank {request.rank} of replica {replica} is not running")
 
     def _inject_run(self, request: InjectRequest) -> str:
@@ -110,7 +110,7 @@ class Injector:
             seconds = default if request.seconds is None else request.seconds
             self._log.set_write_hook(_write_fault(request.kind, seconds))
             for replica in self._state().replicas if request.kind == "slow-fs" else ():
-                self._peers.send_to_replica(replica, {"type": "stall_logs", "seconds": seconds})
+                self._agents.send_to_replica(replica, {"type": "stall_logs", "seconds": seconds})
             return ""
         return f"the kind `{request.kind}` is unknown"
 

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
@@ -37,66 +37,66 @@ from slurm_ft.wire import protocol
 class MoveCoordinator:
     """Asks the ranks to pause, and records when they have."""
 
-    def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: CheckpointIndex) -> None:
+    def __init__(self, policy: Policy, supervisor: Supervisor, agents: AgentRegistry, catalog: CheckpointIndex) -> None:
         self._policy = policy
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._catalog = catalog
         self._paused: dict[tuple[int, int], str] = {}  # the request for which each node has paused last
         self._asked_to_stop: set[int] = set()
 
-    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
+    def on_heartbeat(self, agent: AgentRecord, message: protocol.Heartbeat) -> None:
         """Brings the agent in line with the move in progress, and records when the ranks have paused."""
         state = self._supervisor.state
-        replica = state.replicas[peer.replica]
+        replica = state.replicas[agent.replica]
         if replica.state not in RANKS_RUN or message.get("attempt") != replica.attempt:
             return
-        if peer.index == 0:
+        if agent.index == 0:
             self._record_methods(replica, message.get("methods", []))
         move = state.moves.current
         status = message.get("pause")
         if state.save and replica.id in state.awaited_snapshots:
-            self._await_snapshot(peer, replica, state.save, status)
+            self._await_snapshot(agent, replica, state.save, status)
         elif move is None or (move.replica, move.attempt) != (replica.id, replica.attempt):
             if status and not status["id"].endswith(STOP):  # its move was called off, so let the ranks continue
-                self._send(peer, replica, id="", method="")
+                self._send(agent, replica, id="", method="")
         elif status is None or status["id"] != move.id:
-            self._send(peer, replica, move.id, move.method)
+            self._send(agent, replica, move.id, move.method)
         elif "step" in status:
-            self._on_paused(peer, replica, move, status)
+            self._on_paused(agent, replica, move, status)
 
-    def _on_paused(self, peer: Peer, replica: Replica, move: Move, status: protocol.PauseStatus) -> None:
+    def _on_paused(self, agent: AgentRecord, replica: Replica, move: Move, status: protocol.PauseStatus) -> None:
         if move.paused_at is not None or move.method is Method.CHECKPOINT:  # `check` records the latter
             return
         error = status.get("error", "")
-        all_paused = self._note_pause(peer, replica, move.id)
+        all_paused = self._note_pause(agent, replica, move.id)
         # The peers hold the state of a replica that leaves after a commit, so one node's word is enough.
         if error or all_paused or move.method is Method.PEERS:
             self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)
 
     def _await_snapshot(
-        self, peer: Peer, replica: Replica, save: PendingSave, status: protocol.PauseStatus | None
+        self, agent: AgentRecord, replica: Replica, save: PendingSave, status: protocol.PauseStatus | None
     ) -> None:
         if status is None or status["id"] != save.pause_id:
-            self._send(peer, replica, save.pause_id, STOP)
+            self._send(agent, replica, save.pause_id, STOP)
             return
         if "step" not in status:  # the ranks have not paused yet
             return
         error = status.get("error", "")
         has_failed = error not in ("", TRAINING_HAS_ENDED)  # at the end, other nodes may still save the final state
-        all_paused = self._note_pause(peer, replica, save.pause_id)
+        all_paused = self._note_pause(agent, replica, save.pause_id)
         if all_paused or has_failed:
             result = {"step": status["step"], "error": error}
             self._supervisor.record(Kind.SAVE_PAUSED, replica.id, id=save.id, attempt=replica.attempt, **result)
 
-    def _note_pause(self, peer: Peer, replica: Replica, id: str) -> bool:
+    def _note_pause(self, agent: AgentRecord, replica: Replica, id: str) -> bool:
         """Notes that a node has paused for a request. Returns whether all nodes of its replica now have."""
-        self._paused[replica.id, peer.index] = id
+        self._paused[replica.id, agent.index] = id
         return all(self._paused.get((replica.id, index)) == id for index in range(len(replica.hosts)))
 
-    def _send(self, peer: Peer, replica: Replica, id: str, method: str) -> None:
+    def _send(self, agent: AgentRecord, replica: Replica, id: str, method: str) -> None:
         command: protocol.Pause = {"type": "pause", "attempt": replica.attempt, "id": id, "method": method}
-        self._peers.send_to_host(replica.id, peer.index, command)
+        self._agents.send_to_host(replica.id, agent.index, command)
 
     def _record_methods(self, replica: Replica, methods: list[str]) -> None:
         """Records by which methods a replica can move, once it has first been due to move.
@@ -119,8 +119,8 @@ class MoveCoordinator:
         for number in set(state.awaited_snapshots) - self._asked_to_stop:
             assert state.save is not None
             self._asked_to_stop.add(number)
-            for _, peer in self._peers.of(number):
-                self._send(peer, state.replicas[number], state.save.pause_id, STOP)
+            for _, agent in self._agents.of(number):
+                self._send(agent, state.replicas[number], state.save.pause_id, STOP)
         move = state.moves.current
         if move is None or move.paused_at is not None:
             return

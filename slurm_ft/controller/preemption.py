@@ -23,7 +23,7 @@ import contextlib
 import signal
 from dataclasses import dataclass, field
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.events import Event, Kind
@@ -44,7 +44,7 @@ class PreemptionCheck:
     """
 
     job_id: str
-    peers: Peers
+    agents: AgentRegistry
     stopper: Stopper
     spawn: Spawn
     _asking: set[bytes] = field(default_factory=set)  # the agents that wait for the next query
@@ -94,7 +94,7 @@ class PreemptionCheck:
             run_ends = await self._run_ends()
             for name in sorted(self._answering):
                 keep_ranks = self._may_keep_ranks(name, preemption)
-                self.peers.send(name, {"type": "sigterm", "keep_ranks": keep_ranks, "run_ends": run_ends})
+                self.agents.send(name, {"type": "sigterm", "keep_ranks": keep_ranks, "run_ends": run_ends})
             self._answering = set()
         self._is_busy = False
         self._answered.set()
@@ -106,7 +106,7 @@ class PreemptionCheck:
                 return answer
         # Slurm does not say. Only a grace time signals all agents and spares the head.
         has_only_hit_agents = bool(self._answering) and not self.stopper.supervisor.state.stop
-        if has_only_hit_agents and self.peers.names <= self._answering | self._asking:
+        if has_only_hit_agents and self.agents.names <= self._answering | self._asking:
             self.stopper.supervisor.note(
                 "all agents received SIGTERM and Slurm does not respond: assuming a preemption"
             )
@@ -124,8 +124,8 @@ class PreemptionCheck:
 
     def _may_keep_ranks(self, name: bytes, preemption: Preemption | None) -> bool:
         """Once SIGKILL is on its way, a just-in-time checkpoint is safer than waiting for a step to end."""
-        peer = self.peers.get(name)
-        if preemption is None or peer is None:
+        agent = self.agents.get(name)
+        if preemption is None or agent is None:
             return False
-        replica = self.stopper.supervisor.state.replicas[peer.replica]
-        return not (preemption.is_killing and self.peers.jit_states(replica))
+        replica = self.stopper.supervisor.state.replicas[agent.replica]
+        return not (preemption.is_killing and self.agents.jit_states(replica))

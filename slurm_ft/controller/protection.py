@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.history import History
 from slurm_ft.controller.loop import Supervisor
@@ -45,11 +45,16 @@ class ProtectionTracker:
     """
 
     def __init__(
-        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, checkpoints: CheckpointCoordinator, copies: int
+        self,
+        spec: RunSpec,
+        supervisor: Supervisor,
+        agents: AgentRegistry,
+        checkpoints: CheckpointCoordinator,
+        copies: int,
     ) -> None:
         self._spec = spec
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._checkpoints = checkpoints
         self._copies = copies
         self._by_node: dict[tuple[int, int], list[Packet]] = {}
@@ -69,10 +74,10 @@ class ProtectionTracker:
         if history.protection_verified:
             self._must_verify = False
 
-    def on_heartbeat(self, peer: Peer, descriptions: list[Packet]) -> None:
+    def on_heartbeat(self, agent: AgentRecord, descriptions: list[Packet]) -> None:
         if self._spec.roles:  # the state of a Monarch job is in its actors, which the ranks cannot describe
             return
-        node = peer.replica, peer.index
+        node = agent.replica, agent.index
         previous = self._by_node.setdefault(node, [])
         if not descriptions or descriptions == previous:
             return
@@ -81,9 +86,9 @@ class ProtectionTracker:
         self._descriptions += Counter(map(StateDescription.from_json, descriptions))
         self._descriptions -= Counter(map(StateDescription.from_json, previous))
         self._pattern = max(each.pattern for each in self._descriptions) or self._pattern
-        is_first = self._described_replica is None and peer.index == 0
+        is_first = self._described_replica is None and agent.index == 0
         if is_first:
-            self._described_replica = peer.replica
+            self._described_replica = agent.replica
         if is_first or known != set(self._descriptions):  # most nodes repeat what another has said
             self._warn_of(self._temporary_outputs())
             self.check()
@@ -125,7 +130,7 @@ class ProtectionTracker:
         if self._described_replica is None or is_ending:
             return
         is_taking_over = self._stated is not None and not self._has_heard_all
-        if is_taking_over and not self._peers.positions <= self._by_node.keys():  # the weakest may be yet to come
+        if is_taking_over and not self._agents.positions <= self._by_node.keys():  # the weakest may be yet to come
             return
         self._has_heard_all = True
         setup = self._setup(self._described_replica)

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import RunFolderError, UsageError
@@ -92,7 +92,7 @@ def _client_request(paths: RunPaths) -> tuple[str, int] | None:
 async def poll_requests(
     paths: RunPaths,
     files: IOThread,
-    peers: Peers,
+    agents: AgentRegistry,
     stopper: Stopper,
     inject: Callable[[InjectRequest], None],
     note: Callable[[str], None],
@@ -115,7 +115,7 @@ async def poll_requests(
         if await files.do(partial(consume_flag, paths.save)):
             timeout = max(stopper.policy.save_timeout, stopper.policy.save_within)
             stopper.save("the user requested a checkpoint", timeout)
-        if not peers.missing:  # an agent that has not reconnected yet would miss the command
+        if not agents.missing:  # an agent that has not reconnected yet would miss the command
             errors: list[str] = []
             # The generator runs in the file thread, which must not record events, so its errors are collected.
             requests = await files.do(partial(list[InjectRequest], consume_injections(paths, errors.append)))

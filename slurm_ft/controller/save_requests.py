@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.core.event_data import SaveRequested
 from slurm_ft.core.state import FINAL, RunState, State
 from slurm_ft.util import secrets
@@ -29,8 +29,8 @@ def save_request(state: RunState, why: str, within: float) -> SaveRequested:
 class SaveRequests:
     """Resends a save request until all agents have replied. Messages can be lost, and agents ignore duplicates."""
 
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
+    def __init__(self, agents: AgentRegistry) -> None:
+        self._agents = agents
         self._sent_id = ""
         self._sent_at = float("-inf")
         self._interval = RESEND_INTERVAL
@@ -51,4 +51,4 @@ class SaveRequests:
                 message: Save = {"type": "save", "id": save.id, "attempt": save.attempts[replica]}
                 if (move := state.moves.current) and (move.id, move.replica) == (save.id, replica):
                     message["pause"] = True
-                self._peers.send_to_replica(state.replicas[replica], message)
+                self._agents.send_to_replica(state.replicas[replica], message)

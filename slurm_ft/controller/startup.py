@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from slurm_ft import __version__
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
@@ -64,7 +64,7 @@ class SessionStartup:
     lease: LeaseHolder
     supervisor: Supervisor
     recorder: Recorder
-    peers: Peers
+    agents: AgentRegistry
     dispatcher: Dispatcher
     steps: Steps
     keepers: Keepers
@@ -233,7 +233,7 @@ class SessionStartup:
             self.steps.adopt(replica, replica.pid)
             self.failures.on_adopted(replica)
             # An agent on the failed head node has already had `head_timeout`, so it gets only the time to reconnect.
-            self.peers.expect(replica, self.failed_head_host(), policy.agent_timeout - RECONNECT_TIMEOUT)
+            self.agents.expect(replica, self.failed_head_host(), policy.agent_timeout - RECONNECT_TIMEOUT)
             if replica.state is State.ENDING:
                 self.supervisor.effects.end_step(replica, replica.ending_grace(policy.kill_grace))
             self.staging.busy = False  # the nodes still have the environment that was staged for this job step
@@ -241,9 +241,9 @@ class SessionStartup:
 
     def check_adopted(self) -> None:
         """Records ADOPTED once all agents have reconnected, except those on a failed head node."""
-        if self._adopting and not self.peers.missing - {self.failed_head_host()}:
+        if self._adopting and not self.agents.missing - {self.failed_head_host()}:
             self._adopting = False
-            self.supervisor.record(Kind.ADOPTED, agents=self.peers.connected)
+            self.supervisor.record(Kind.ADOPTED, agents=self.agents.connected)
 
     def _read_log(self) -> tuple[History, Follower]:
         return fold_cached(History(), self.paths.events, self.paths.history)

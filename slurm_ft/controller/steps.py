@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from slurm_ft.controller.agents import Peers, shutdown_command
+from slurm_ft.controller.agents import AgentRegistry, shutdown_command
 from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
@@ -45,7 +45,7 @@ class Steps:
         self,
         paths: RunPaths,
         launcher: Launcher,
-        peers: Peers,
+        agents: AgentRegistry,
         standbys: Standbys,
         spawn: Spawn,
         exited: Exited,
@@ -53,7 +53,7 @@ class Steps:
     ) -> None:
         self._paths = paths
         self._launcher = launcher
-        self._peers = peers
+        self._agents = agents
         self._standbys = standbys
         self._spawn = spawn
         self._exited = exited
@@ -128,7 +128,7 @@ class Steps:
 
     async def _terminate_then_kill(self, replica: Replica, grace: float, lost: LostAgents) -> None:
         handle, done = self._steps[replica.id]
-        was_sent = self._peers.send_to_replica(replica, shutdown_command(replica, grace))
+        was_sent = self._agents.send_to_replica(replica, shutdown_command(replica, grace))
         if was_sent:
             have_exited = await self._wait_for_agents(replica, done, lost, grace + ESCALATE_AFTER)
             if not have_exited:
@@ -141,10 +141,10 @@ class Steps:
         """Waits until the agents that are not lost have exited. Returns False if they outlast `seconds`."""
         deadline = time.monotonic() + seconds
         while not await _wait_for_event(END_POLL, done):
-            only_lost_agents_remain = not self._peers.has_step(replica.id, replica.step) and lost()
+            only_lost_agents_remain = not self._agents.has_step(replica.id, replica.step) and lost()
             if only_lost_agents_remain:
                 break
-            if "writing" in self._peers.jit_states(replica):  # the agents time out a write that stalls
+            if "writing" in self._agents.jit_states(replica):  # the agents time out a write that stalls
                 deadline = time.monotonic() + seconds
             if time.monotonic() > deadline:
                 return False

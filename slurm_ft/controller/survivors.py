@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.controller.training import TrainingTracker
@@ -63,9 +63,9 @@ def _has_left_for_move(state: RunState, replica: int) -> bool:
 class SurvivorNotifier:
     """Sends `abort` commands for the quorum members that have failed or become unreachable."""
 
-    def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, spawn: Spawn) -> None:
+    def __init__(self, supervisor: Supervisor, agents: AgentRegistry, training: TrainingTracker, spawn: Spawn) -> None:
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._training = training
         self._spawn = spawn
         self._unreachable: set[int] = set()  # unreachable replicas that the survivors already know of
@@ -117,7 +117,7 @@ class SurvivorNotifier:
         for member, loss in losses.items():
             if loss.returned_in > quorum_id:
                 command = protocol.Abort(type="abort", member=member, quorum_id=quorum_id)
-                self._peers.send_to_replica(self._supervisor.state.replicas[survivor], command)
+                self._agents.send_to_replica(self._supervisor.state.replicas[survivor], command)
 
     async def _send_aborts(self, lost: int, member: str, survivors: list[int], **extra: bool) -> None:
         """Tells the survivors to abort their collectives with `member`, and records which were told.
@@ -130,6 +130,6 @@ class SurvivorNotifier:
             await asyncio.sleep(BATCH_PAUSE)
             replicas = self._supervisor.state.replicas
             for survivor in survivors[start : start + BATCH_SIZE]:
-                if self._peers.send_to_replica(replicas[survivor], command):
+                if self._agents.send_to_replica(replicas[survivor], command):
                     notified.append(survivor)
         self._supervisor.record(Kind.SURVIVORS_TOLD, lost, member=member, told=notified, **extra)

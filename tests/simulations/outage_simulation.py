@@ -140,7 +140,7 @@ class OutageSimulation(Simulation):
     def _isolate_head(self):
         """Replica 0 stays with the old head and its Lighthouse; the others elect a new head."""
         step = self._intact_step(0)
-        names = set(self.controller.peers.names)
+        names = set(self.controller.agents.names)
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
@@ -189,7 +189,7 @@ class OutageSimulation(Simulation):
 
     def _leave(self, agent):
         super()._leave(agent)
-        if self.controller is not None and self.controller.peers.get(agent.name) is None:
+        if self.controller is not None and self.controller.agents.get(agent.name) is None:
             agent.left = False  # it was dropped during a partition, with the commits that it had not delivered
 
     def _start_agent(self, agent):

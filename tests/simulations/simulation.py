@@ -325,7 +325,7 @@ class Simulation:
                 return
 
     def end(self, replica: Replica, grace: float, lost: Callable[[], list[bool]]) -> None:
-        sent = self.controller.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
+        sent = self.controller.agents.send_to_replica(replica, {"type": "shutdown", "grace": grace})
         for step in self.steps[replica.id]:
             if step.number == replica.step:
                 self.after(grace + 20.0 if sent else self.duration(0.1, 1.0), lambda step=step: self._kill(step))

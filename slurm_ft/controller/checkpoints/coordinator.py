@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.hung_writes import HungWrites
@@ -30,7 +30,7 @@ class CheckpointCoordinator:
         paths: RunPaths,
         spec: RunSpec,
         supervisor: Supervisor,
-        peers: Peers,
+        agents: AgentRegistry,
         clock: Clock,
         events: EventWriter,
         waits_for_quorum: Callable[[Replica], bool],
@@ -50,7 +50,7 @@ class CheckpointCoordinator:
         self._schedule = Schedule(
             spec,
             self.catalog.index,
-            send=peers.send_to_replica,
+            send=agents.send_to_replica,
             note=supervisor.note,
             lacks_saver=self._collector.lacks_saver,
         )
@@ -67,13 +67,13 @@ class CheckpointCoordinator:
             self._schedule.observe(event)
             self.unverified.observe(event)
 
-    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
-        self._collector.heartbeat(peer.replica, peer.index, message)
+    def on_heartbeat(self, agent: AgentRecord, message: protocol.Heartbeat) -> None:
+        self._collector.heartbeat(agent.replica, agent.index, message)
         if seconds := message.get("storage_wait"):
-            self.stalled.on_wait(peer.replica, message["attempt"], seconds, self._clock())
+            self.stalled.on_wait(agent.replica, message["attempt"], seconds, self._clock())
 
-    def on_report(self, peer: Peer, report: protocol.CheckpointReport, torchft: bool) -> None:
-        self._collector.report(peer.replica, peer.index, report, torchft, self._clock())
+    def on_report(self, agent: AgentRecord, report: protocol.CheckpointReport, torchft: bool) -> None:
+        self._collector.report(agent.replica, agent.index, report, torchft, self._clock())
         self.unverified.withdraw_suspect()
 
     def request_if_due(self) -> None:

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.checkpoints.final_candidates import Standing, is_kept_for_another, standing_of
 from slurm_ft.controller.checkpoints.final_election import REPORT_LAG, Call, Election, Writer
 from slurm_ft.controller.loop import Supervisor
@@ -51,7 +51,7 @@ class FinalSaves:
         self,
         policy: Policy,
         supervisor: Supervisor,
-        peers: Peers,
+        agents: AgentRegistry,
         training: TrainingTracker,
         hangs: HangDetector,
         clock: Callable[[], float],
@@ -62,7 +62,7 @@ class FinalSaves:
         self._callers: set[tuple[int, int]] = set()  # the replicas that have asked, each with its attempt
         self._stalled = stalled
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._training = training
         self._hangs = hangs
         self._clock = clock
@@ -105,7 +105,7 @@ class FinalSaves:
         """Answers a replica while nobody writes. It gets the turn, unless a better writer exists or may come."""
         if call.has_failed:
             return "wait"
-        if self._peers.missing:  # an earlier controller may have chosen one of those
+        if self._agents.missing:  # an earlier controller may have chosen one of those
             return "wait"
         election = self._election
         election.note_candidate(call)
@@ -184,7 +184,7 @@ class FinalSaves:
                 sync_steps=model.sync_steps,
                 writer=self._member_of(model.writer) or f"replica_{model.writer}",
             )
-            self._peers.send_to_replica(first, command)
+            self._agents.send_to_replica(first, command)
 
     def _member_of(self, number: int) -> str | None:
         return self._training.progress.of(number).member

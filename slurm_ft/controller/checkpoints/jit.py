@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Unpack
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.event_data import AgentFailure, JitState
@@ -35,28 +35,28 @@ class JitTracker:
     """
 
     def __init__(
-        self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, uses_keepers: Callable[[], bool]
+        self, supervisor: Supervisor, agents: AgentRegistry, training: TrainingTracker, uses_keepers: Callable[[], bool]
     ) -> None:
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._training = training
         self._errors: dict[int, str] = {}  # by replica
         self._reported_at: dict[int, float] = {}
         self.uses_keepers = uses_keepers
         """If so, a checkpoint counts as `in_memory` until write_behind.py has found it in storage."""
 
-    def on_report(self, peer: Peer, report: JitReport) -> None:
-        replica = self._replica(peer.replica)
+    def on_report(self, agent: AgentRecord, report: JitReport) -> None:
+        replica = self._replica(agent.replica)
         result = report["result"]
         if report["attempt"] != replica.attempt:
             return
-        peer.jit = report["state"]
+        agent.jit = report["state"]
         self._reported_at[replica.id] = time.monotonic()
         if (report["attempt"], report["round"]) > (replica.jit.attempt, replica.jit.round):
             self._errors.pop(replica.id, None)
             self._supervisor.record(Kind.JIT_STARTED, replica.id, attempt=report["attempt"], round=report["round"])
             if report["stopping"] and replica.state in RANKS_RUN:  # one agent got SIGTERM: the others take their shares
-                self._peers.send_to_replica(replica, {"type": "jit"})
+                self._agents.send_to_replica(replica, {"type": "jit"})
             replica = self._replica(replica.id)
         if result is None:
             return
@@ -73,7 +73,7 @@ class JitTracker:
     def check(self, number: int) -> None:
         """Records the failure of the replica's checkpoint if nobody is writing it any more."""
         replica = self._replica(number)
-        if not replica.jit.writing or not self._peers.missing.isdisjoint(replica.hosts):
+        if not replica.jit.writing or not self._agents.missing.isdisjoint(replica.hosts):
             return
         if not self._may_still_complete(replica):
             error = self._errors.pop(number, "the nodes that were writing it are lost")
@@ -81,14 +81,14 @@ class JitTracker:
 
     def _may_still_complete(self, replica: Replica) -> bool:
         """Returns whether a node is writing the checkpoint, or may soon begin to or report its result."""
-        states = self._peers.jit_states(replica) if replica.jit.attempt == replica.attempt else set()
+        states = self._agents.jit_states(replica) if replica.jit.attempt == replica.attempt else set()
         reported_at = self._reported_at.setdefault(replica.id, time.monotonic())
         if "writing" in states:
             return True
         if time.monotonic() - reported_at >= JOIN_TIMEOUT:
             return False
         # A new controller has yet to receive the results that the agents resend.
-        is_unreported = replica.id not in self._errors and self._peers.has_step(replica.id, replica.step)
+        is_unreported = replica.id not in self._errors and self._agents.has_step(replica.id, replica.step)
         return bool(states) or is_unreported
 
     def check_all(self) -> None:
@@ -98,14 +98,14 @@ class JitTracker:
 
     async def protect_survivors(self, number: int, index: int, ended: Ended) -> None:
         """Handles the exit of one of a replica's agents. Returns when the others may be killed."""
-        while self._peers.expects_others(number, index):  # a new controller does not know yet whether they can write
+        while self._agents.expects_others(number, index):  # a new controller does not know yet whether they can write
             await asyncio.sleep(POLL_INTERVAL)
         replica = self._replica(number)
-        if not any(peer.jit for _, peer in self._peers.of(number) if peer.index != index):
+        if not any(agent.jit for _, agent in self._agents.of(number) if agent.index != index):
             return
-        for name, peer in self._peers.of(number):
-            if peer.index == index:
-                self._peers.drop(name)
+        for name, agent in self._agents.of(number):
+            if agent.index == index:
+                self._agents.drop(name)
         if replica.state in RANKS_RUN | {State.BROKEN, State.CLEARING}:
             self._training.sample(number, last=True)
             failure = AgentFailure(step=replica.step, index=index, host=replica.hosts[index], what=ended.what)
@@ -113,7 +113,7 @@ class JitTracker:
                 failure |= {"evicted": True, "node": ended.node}
             failure["exited"] = not NODE_FAILURE.search(ended.what)
             self._supervisor.record(Kind.AGENT_LOST, number, **failure)
-        while self._peers.jit_states(replica) or self._peers.has_listeners(replica):
+        while self._agents.jit_states(replica) or self._agents.has_listeners(replica):
             await asyncio.sleep(POLL_INTERVAL)
 
     def _replica(self, number: int) -> Replica:

@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Callable
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.checkpoints.held_states import RunSituation, Survey, Write, reach_keepers, survey
 from slurm_ft.controller.checkpoints.keeper_writes import KeeperWrites, Urgency
 from slurm_ft.controller.checkpoints.stored_states import StoredStates
@@ -48,12 +48,12 @@ class WriteBehind:
         paths: RunPaths,
         policy: Policy,
         supervisor: Supervisor,
-        peers: Peers,
+        agents: AgentRegistry,
         keepers: Keepers,
         list_stored: Callable[[], list[Manifest]],
     ) -> None:
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._keepers = keepers
         self.remote = reach_keepers(paths, policy)
         self.list_stored = list_stored
@@ -135,7 +135,7 @@ class WriteBehind:
     def training_replicas(self) -> set[int]:
         """Returns the replicas whose ranks could hand over a newer state."""
         replicas = self._supervisor.state.replicas
-        return {each.id for each in replicas if each.state in RANKS_RUN and "armed" in self._peers.jit_states(each)}
+        return {each.id for each in replicas if each.state in RANKS_RUN and "armed" in self._agents.jit_states(each)}
 
     def _situation(self) -> RunSituation:
         state = self._supervisor.state

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core import request_ids
@@ -20,10 +20,10 @@ class DivergedRanks:
 
     policy: Policy
     supervisor: Supervisor
-    peers: Peers
+    agents: AgentRegistry
 
     def resynchronize(self, replica: Replica) -> None:
-        self.peers.send_to_replica(replica, {"type": "resync"})
+        self.agents.send_to_replica(replica, {"type": "resync"})
 
     def save_both(self, first: int, second: int, why: str) -> None:
         request = save_request(self.supervisor.state, why, max(self.policy.save_within, LAST_SAVE_TIMEOUT))

@@ -6,7 +6,7 @@ import time
 from functools import partial
 from typing import Unpack
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.detect.activity import Activities
 from slurm_ft.controller.detect.alerts import Alerts
 from slurm_ft.controller.detect.diverged_ranks import DivergedRanks
@@ -40,7 +40,7 @@ class FailureDetector:
         paths: RunPaths,
         spec: RunSpec,
         supervisor: Supervisor,
-        peers: Peers,
+        agents: AgentRegistry,
         training: TrainingTracker,
         hangs: HangDetector,
         clock: Clock,
@@ -48,7 +48,7 @@ class FailureDetector:
         self._paths = paths
         self._policy = spec.policy
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._training = training
         self._hangs = hangs
         self._clock = clock
@@ -57,11 +57,11 @@ class FailureDetector:
         # The detectors. The public ones also get messages from other parts of the controller.
         get_state = supervisor.get_state
         record = supervisor.record
-        interval = peers.heartbeat_interval
-        ranks = DivergedRanks(spec.policy, supervisor, peers)
+        interval = agents.heartbeat_interval
+        ranks = DivergedRanks(spec.policy, supervisor, agents)
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record, ranks)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
-        self.hang_reports = HangReports(paths, supervisor, peers)
+        self.hang_reports = HangReports(paths, supervisor, agents)
         self.votes = FailedVotes()
         self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self._activities = Activities()
@@ -81,35 +81,35 @@ class FailureDetector:
         if replica.state is State.TRAINING and self._training.progress.of(replica.id).reports:
             self._hangs.adopted(replica.id, time.monotonic())
 
-    def on_reconnected(self, peer: Peer) -> None:
-        self._supervisor.record(Kind.AGENT_RECONNECTED, peer.replica, step=peer.step, host=peer.host)
+    def on_reconnected(self, agent: AgentRecord) -> None:
+        self._supervisor.record(Kind.AGENT_RECONNECTED, agent.replica, step=agent.step, host=agent.host)
         self._hangs.reset_timers(time.monotonic())
 
-    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat, now: float) -> None:
+    def on_heartbeat(self, agent: AgentRecord, message: protocol.Heartbeat, now: float) -> None:
         """Passes each part of an agent's heartbeat to the detector that needs it."""
-        self._hangs.waits(peer.replica, peer.index, message.get("waits", 0))
-        self._stragglers.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
-        replica = self._supervisor.state.replicas[peer.replica]
+        self._hangs.waits(agent.replica, agent.index, message.get("waits", 0))
+        self._stragglers.add(agent.replica, agent.index, agent.host, message.get("pace", {}), self._clock())
+        replica = self._supervisor.state.replicas[agent.replica]
         progress = self._training.progress
         idle_nodes = progress.of(replica.id).idle_nodes
-        idle_nodes.discard(peer.index)
+        idle_nodes.discard(agent.index)
         if message.get("attempt") != replica.attempt:
             return
 
         if message.get("outside_training"):
-            idle_nodes.add(peer.index)
+            idle_nodes.add(agent.index)
         # A replica that is left behind has stalled in a training step, where a hung rank may spin.
         if message.get("works") and not progress.is_left_behind(replica, self._supervisor.state):
             self._hangs.worked(replica.id, now)
             self._alerts.worked(replica.id, now)
         if replica.state is State.RUNNING:
-            self._on_startup(replica, peer.index, message.get("startup"))
+            self._on_startup(replica, agent.index, message.get("startup"))
         elif replica.state is State.TRAINING:
             self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
-            if progress.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
+            if progress.optimizer_stepped(replica.id, agent.index, message.get("optimizer_steps", 0)):
                 self._hangs.optimizer_stepped(replica.id, now)
         if self._training.uses_torchft(replica.id):
-            self.waits.on_heartbeat(replica, peer.index, message, now)
+            self.waits.on_heartbeat(replica, agent.index, message, now)
 
     def _on_startup(self, replica: Replica, index: int, startup: protocol.Startup | None) -> None:
         """Records for how long a starting node has been idle, and reports a slow start once per attempt."""
@@ -138,7 +138,7 @@ class FailureDetector:
             self.divergence.add(replica, report, now)
 
     def on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
-        self._peers.drop_step(replica, step)
+        self._agents.drop_step(replica, step)
         self._training.sample(replica, last=True)
         data = StepExited(step=step, code=ended.code, what=ended.what)
         if ended.unanswered:
@@ -151,7 +151,7 @@ class FailureDetector:
 
     def reset_timers(self, now: float) -> None:
         """Restarts all timeouts after the controller itself was paused and could not receive messages."""
-        self._peers.mark_all_seen(now)
+        self._agents.mark_all_seen(now)
         self._hangs.reset_timers(now)
         self._alerts.reset(now)
         self._activities.reset()
@@ -176,7 +176,7 @@ class FailureDetector:
     def _check_links(self, now: float) -> None:
         self.links.check(now)
         for number, command in self.links.take_blocked(now).items():
-            self._peers.send_to_replica(self._supervisor.state.replicas[number], command)
+            self._agents.send_to_replica(self._supervisor.state.replicas[number], command)
 
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress
@@ -205,7 +205,7 @@ class FailureDetector:
             self._record_failure(state.replicas[number], error.rank, what, **details)
 
     def _check_missing_ranks(self, now: float) -> None:
-        for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._peers.positions, now):
+        for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._agents.positions, now):
             host = replica.hosts[rank // replica.ranks_per_host]
             self._record_failure(replica, rank, f"rank {rank} has no process on {host}, and no exit was reported")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.event_data import HangLocated
 from slurm_ft.core.events import Kind
@@ -30,10 +30,10 @@ class _Inquiry:
 class HangReports:
     """Waits for the reports of all nodes of a replica, and then names the suspects and the stuck collective."""
 
-    def __init__(self, paths: RunPaths, supervisor: Supervisor, peers: Peers) -> None:
+    def __init__(self, paths: RunPaths, supervisor: Supervisor, agents: AgentRegistry) -> None:
         self._paths = paths
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self._inquiries: dict[int, _Inquiry] = {}  # by replica
 
     def on_hang(self, replica: Replica, seconds: float) -> None:
@@ -45,18 +45,18 @@ class HangReports:
         is_running = attempt == replica.attempt and replica.state in RANKS_RUN
         if is_running and not self._is_awaited(replica):
             self._inquiries[replica_id] = _Inquiry(attempt, hang_seconds=None)
-            self._peers.send_to_replica(replica, {"type": "collect_records", "attempt": attempt})
+            self._agents.send_to_replica(replica, {"type": "collect_records", "attempt": attempt})
 
     def _is_awaited(self, replica: Replica) -> bool:
         inquiry = self._inquiries.get(replica.id)
         return inquiry is not None and inquiry.attempt == replica.attempt
 
-    def on_positions(self, peer: Peer, report: protocol.Positions) -> None:
-        replica = self._supervisor.state.replicas[peer.replica]
+    def on_positions(self, agent: AgentRecord, report: protocol.Positions) -> None:
+        replica = self._supervisor.state.replicas[agent.replica]
         if not self._is_awaited(replica) or report["attempt"] != replica.attempt:
             return
         inquiry = self._inquiries[replica.id]
-        inquiry.reports[peer.index] = report
+        inquiry.reports[agent.index] = report
         if len(inquiry.reports) < len(replica.hosts):
             return
         del self._inquiries[replica.id]

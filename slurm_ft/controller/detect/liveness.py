@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from slurm_ft.controller.agents import PROBE_AFTER, UNREACHABLE_TIMEOUT, Peer, Peers
+from slurm_ft.controller.agents import PROBE_AFTER, UNREACHABLE_TIMEOUT, AgentRecord, AgentRegistry
 from slurm_ft.controller.detect.host_probe import HostProber
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import holders
@@ -24,11 +24,11 @@ class LivenessMonitor:
     """Times out agents. With `can_probe`, an unreachable node is detected sooner than `agent_timeout`."""
 
     def __init__(
-        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, prober: HostProber, can_probe: bool
+        self, spec: RunSpec, supervisor: Supervisor, agents: AgentRegistry, prober: HostProber, can_probe: bool
     ) -> None:
         self._spec = spec
         self._supervisor = supervisor
-        self._peers = peers
+        self._agents = agents
         self.prober = prober
         self._can_probe = can_probe
         self.head_host = ""
@@ -38,7 +38,7 @@ class LivenessMonitor:
         """Returns whether at least half of the agents are responsive. If not, this node may be partitioned."""
         if backend_of(self._spec.cluster).is_one_machine:
             return True
-        return self._peers.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
+        return self._agents.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
 
     def check(self, now: float) -> None:
         """Gives up the agents that have been silent for too long, and probes the nodes of other silent ones."""
@@ -46,19 +46,19 @@ class LivenessMonitor:
         agent_timeout = policy.agent_timeout
         if not self.is_connected():  # if this node is the partitioned one, the agents need time to elect a new head
             agent_timeout += 2 * policy.head_timeout
-        if self._can_probe and not self._peers.half_are_responsive(now, PROBE_AFTER, self.head_host):
+        if self._can_probe and not self._agents.half_are_responsive(now, PROBE_AFTER, self.head_host):
             self._isolated_at = now
         # When this node's network returns, the agents reconnect one by one.
         isolated = now - self._isolated_at < RECONNECT_TIMEOUT
         reconnecting = isolated and self._isolated_at < now
-        for name, peer, silence in self._peers.silent(now, PROBE_AFTER):
-            replica = self._supervisor.state.replicas[peer.replica]
-            address = replica.addresses.get(peer.index, "")
-            unreachable = self.prober.is_unreachable(address) or peer.host in replica.unreachable
+        for name, agent, silence in self._agents.silent(now, PROBE_AFTER):
+            replica = self._supervisor.state.replicas[agent.replica]
+            address = replica.addresses.get(agent.index, "")
+            unreachable = self.prober.is_unreachable(address) or agent.host in replica.unreachable
             timeout = UNREACHABLE_TIMEOUT if unreachable and not isolated else agent_timeout
             if silence > timeout and not reconnecting:
-                self._peers.drop(name)
-                self._record_loss(replica, peer, silence, unreachable or self._may_be_cut_off(replica, address))
+                self._agents.drop(name)
+                self._record_loss(replica, agent, silence, unreachable or self._may_be_cut_off(replica, address))
             elif self._can_probe:
                 self.prober.probe(address)
 
@@ -72,8 +72,8 @@ class LivenessMonitor:
         is_ending = bool(state.stop) or state.training_is_finished
         if not is_in_doubt or is_ending:
             return False
-        missing = self._peers.missing
-        silent = [peer.id for peer in state.replicas if not missing.isdisjoint(peer.hosts)]
+        missing = self._agents.missing
+        silent = [agent.id for agent in state.replicas if not missing.isdisjoint(agent.hosts)]
         return holders.is_needed_as_donor(replica, state, leaving=silent)
 
     def lost_agents(self, replica_id: int) -> list[bool]:
@@ -86,7 +86,7 @@ class LivenessMonitor:
                 lost.append(unreachable)
         return lost
 
-    def _record_loss(self, replica: Replica, peer: Peer, silence: float, unreachable: bool) -> None:
+    def _record_loss(self, replica: Replica, agent: AgentRecord, silence: float, unreachable: bool) -> None:
         """Records a silent agent as unreachable or as lost.
 
         Ranks on an unreachable node may be healthy, but an agent that is silent on a reachable node has failed.
@@ -94,10 +94,11 @@ class LivenessMonitor:
         kind: AgentFailureKind = Kind.AGENT_LOST
         if unreachable and replica.state in RANKS_RUN:
             kind = Kind.AGENT_UNREACHABLE
-        problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
+        host = agent.host
+        problem = f"{host} has been unreachable" if unreachable else f"no heartbeat from the agent on {host}"
         problem = with_node_names(problem, self._supervisor.state.nodes)
-        agent: AgentData = {"step": peer.step, "index": peer.index, "host": peer.host}
-        if kind is Kind.AGENT_UNREACHABLE and self._peers.jit_states(replica):
+        origin: AgentData = {"step": agent.step, "index": agent.index, "host": agent.host}
+        if kind is Kind.AGENT_UNREACHABLE and self._agents.jit_states(replica):
             agent["survivors_armed"] = True
-            self._peers.send_to_replica(replica, {"type": "early_jit"})
-        self._supervisor.record(kind, peer.replica, **agent, what=f"{problem} for {silence:.0f} s", age=silence)
+            self._agents.send_to_replica(replica, {"type": "early_jit"})
+        self._supervisor.record(kind, agent.replica, **origin, what=f"{problem} for {silence:.0f} s", age=silence)

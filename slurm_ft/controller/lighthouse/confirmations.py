@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.lighthouse.held_back import HeldBack, Ruling
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.wire.protocol import Confirm, Confirmed, Pong
@@ -24,8 +24,8 @@ class Confirmations:
     """Answers requests in rounds; one that arrives during a round waits for the next. `majority` is the number of
     agents that suffices without the lease. Times are from time.monotonic()."""
 
-    def __init__(self, peers: Peers, lease: LeaseHolder, majority: int, held_back: HeldBack) -> None:
-        self._peers = peers
+    def __init__(self, agents: AgentRegistry, lease: LeaseHolder, majority: int, held_back: HeldBack) -> None:
+        self._agents = agents
         self._lease = lease
         self._majority = majority
         self._held_back = held_back
@@ -59,7 +59,7 @@ class Confirmations:
                 self._began = now
                 self._pinged = -math.inf
             if any(request["is_minority"] for request in self._quorums) and not self._proven():
-                self._ping(set(self._peers.names), now)
+                self._ping(set(self._agents.names), now)
                 return
             if silent := self._outsiders() - self._replied:
                 self._ping(silent, now)
@@ -69,26 +69,26 @@ class Confirmations:
             self._current = {}
 
     def _judge(self, name: bytes, request: Confirm) -> Ruling:
-        peer = self._peers.get(name)
-        return self._held_back.judge(peer.replica, request) if peer else Ruling("this attempt has failed")
+        agent = self._agents.get(name)
+        return self._held_back.judge(agent.replica, request) if agent else Ruling("this attempt has failed")
 
     def _reply(self, name: bytes, request: Confirm, ruling: Ruling) -> None:
         refusal = ruling.refusal or ""
         reply = Confirmed(type="confirmed", id=request["id"], received=request["received"], refusal=refusal)
-        self._peers.send(name, reply | {"wait": ruling.wait})
+        self._agents.send(name, reply | {"wait": ruling.wait})
 
     def _outsiders(self) -> set[bytes]:
         """Returns the agents that report the commits of the absent replicas."""
         replicas = {replica for request in self._quorums for replica in self._held_back.outsiders(request)}
-        return {name for replica in replicas for name, peer in self._peers.of(replica) if peer.index == 0}
+        return {name for replica in replicas for name, agent in self._agents.of(replica) if agent.index == 0}
 
     def _proven(self) -> bool:
         replies = len(self._replied)
         renewed = self._lease.renewed_at > self._began
-        return replies >= self._majority or (renewed and 2 * replies >= len(self._peers.names))
+        return replies >= self._majority or (renewed and 2 * replies >= len(self._agents.names))
 
     def _ping(self, names: set[bytes], now: float) -> None:
         if now - self._pinged >= PING_INTERVAL:
             self._pinged = now
             for name in sorted(names - self._replied):
-                self._peers.send(name, {"type": "ping", "round": self._began})
+                self._agents.send(name, {"type": "ping", "round": self._began})

@@ -15,7 +15,7 @@ def loss_is_finite() -> bool:
     return not isinstance(loss, float) or math.isfinite(loss)
 
 
-def has_diverged() -> bool:
+def state_is_nonfinite() -> bool:
     """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
     optimizers = list(observer.counter.optimizers.values())
     if optimizers:

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from slurm_ft.train.recovery.finite_check import has_diverged, loss_is_finite
+from slurm_ft.train.recovery.finite_check import loss_is_finite, state_is_nonfinite
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
 
 
@@ -67,22 +67,22 @@ class SaveAgreement:
             pass
         return None
 
-    def share_divergence(self) -> None:
+    def share_nonfinite(self) -> None:
         """Tells the other ranks, STEPS_AHEAD steps in advance, if this rank's loss and state are not finite."""
         if self._store is None or loss_is_finite():
             return
-        if has_diverged():
+        if state_is_nonfinite():
             with contextlib.suppress(RuntimeError):
-                self._store.set(f"slurm_ft/diverged/{self.polls + STEPS_AHEAD}", "1")
+                self._store.set(f"slurm_ft/nonfinite/{self.polls + STEPS_AHEAD}", "1")
 
-    def replica_has_diverged(self) -> bool:
-        """Returns whether any rank has diverged.
+    def replica_is_nonfinite(self) -> bool:
+        """Returns whether the state of any rank has NaN or infinity.
 
         All ranks get the same result, because one that skipped a collective save would block the others.
         """
         if self._store is None:
-            return has_diverged()
+            return state_is_nonfinite()
         try:
-            return has_key(self._store, f"slurm_ft/diverged/{self.polls}")
+            return has_key(self._store, f"slurm_ft/nonfinite/{self.polls}")
         except RuntimeError:
             return False

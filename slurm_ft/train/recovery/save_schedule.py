@@ -34,7 +34,7 @@ class SaveSchedule:
         if managers.catching_up():  # its untrained weights must not become the newest checkpoint
             return None
         has_other_ranks = self._agreement.connect()
-        self._agreement.share_divergence()
+        self._agreement.share_nonfinite()
         if step is None:
             step = int(progress.latest.get("step", self._agreement.polls))
             request = self._agree_without_common_step(step, has_other_ranks)
@@ -48,9 +48,9 @@ class SaveSchedule:
         all_ranks = not has_other_ranks and not self._requests.is_awaited(request)
         return DueSave(request, step, all_ranks)
 
-    def replica_has_diverged(self) -> bool:
+    def replica_is_nonfinite(self) -> bool:
         """Returns whether any rank's state is not finite in this step."""
-        return self._agreement.replica_has_diverged()
+        return self._agreement.replica_is_nonfinite()
 
     def _agree_at_common_step(self, step: int) -> str | None:
         """Returns the request to answer in a step that all ranks know. Each rank then applies the interval itself."""

@@ -19,7 +19,7 @@ from typing import Any
 
 from slurm_ft.core.request_ids import diverged_writers
 from slurm_ft.train.recovery import diverged_states
-from slurm_ft.train.recovery.finite_check import has_diverged
+from slurm_ft.train.recovery.finite_check import state_is_nonfinite
 from slurm_ft.train.recovery.own_checkpoints import OwnCheckpoints
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.recovery.save_agreement import SaveAgreement
@@ -130,7 +130,7 @@ class Saver:
         if diverged_writers(save.request):
             diverged_states.answer(pending)
             return False
-        if self._schedule.replica_has_diverged():  # the script might overwrite its last good checkpoint
+        if self._schedule.replica_is_nonfinite():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False
         self._current = pending
@@ -212,7 +212,7 @@ class Saver:
             return
         pending.update_from_script(step, final, flushed)
         is_unchecked = not error and not pending.writes  # `optimizer.save` checks the state itself
-        if is_unchecked and has_diverged():
+        if is_unchecked and state_is_nonfinite():
             pending.fail_as_overwritten(path, wrote, NOT_FINITE)
             return
         pending.finish(path, wrote, error)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
@@ -75,11 +75,11 @@ def test_a_move_by_snapshot_waits_until_the_heartbeats_of_all_nodes_report_the_p
     world = training(hosts=2, spares=1)
     supports(world, "snapshot")
     request(world, "node1")
-    coordinator = MoveCoordinator(world.policy, world.supervisor, peers=None, catalog=None)
+    coordinator = MoveCoordinator(world.policy, world.supervisor, agents=None, catalog=None)
 
     def heartbeat(index, **status):
         message = {"attempt": 1, "methods": ["snapshot"], "pause": {"id": current(world).id, **status}}
-        coordinator.on_heartbeat(Peer(0, 1, index, f"node{index}", 0.0), message)
+        coordinator.on_heartbeat(AgentRecord(0, 1, index, f"node{index}", 0.0), message)
 
     heartbeat(0, step=7)
     heartbeat(1)  # it knows of the request, but its ranks still train

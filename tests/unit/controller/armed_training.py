@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from tests.support.world import World
 
@@ -14,15 +14,15 @@ class Training(World):
         super().__init__(hosts=2)
         self.join(0)
         self.reach(0, 7)
-        self.peers = Peers(SimpleNamespace(send=lambda *_: None))
+        self.agents = AgentRegistry(SimpleNamespace(send=lambda *_: None))
         for index in range(2):
-            self.peers.add(b"%d" % index, Peer(0, 1, index, f"node{index}", 0.0, "armed"))
+            self.agents.add(b"%d" % index, AgentRecord(0, 1, index, f"node{index}", 0.0, "armed"))
         self.tracker = JitTracker(
-            self.supervisor, self.peers, SimpleNamespace(sample=lambda *_, last: None), uses_keepers=lambda: False
+            self.supervisor, self.agents, SimpleNamespace(sample=lambda *_, last: None), uses_keepers=lambda: False
         )
 
     def report(self, index, error=None):
         """Reports the start of a write or, with `error`, its end."""
         result = None if error is None else {"step": 7, "bytes": 2_000_000, "seconds": 1.0, "error": error}
         message = {"attempt": self.replica(0).attempt, "round": 0, "stopping": False, "result": result}
-        self.tracker.on_report(self.peers.get(b"%d" % index), {**message, "state": "" if result else "writing"})
+        self.tracker.on_report(self.agents.get(b"%d" % index), {**message, "state": "" if result else "writing"})

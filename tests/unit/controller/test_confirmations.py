@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.lighthouse.held_back import Ruling, proposal_of
 from slurm_ft.core.progress import RunProgress
@@ -12,12 +12,12 @@ from slurm_ft.core.progress import RunProgress
 
 def confirmed(nodes, replies, renewed_at, lost=0, round=10.0, is_minority=True, outsiders=()):
     sent = []
-    peers = Peers(SimpleNamespace(send=lambda name, message: sent.append(message)))
+    agents = AgentRegistry(SimpleNamespace(send=lambda name, message: sent.append(message)))
     for number in range(nodes - lost):
-        peers.add(b"%d" % number, Peer(number, 1, 0, f"node{number}", 0.0))
+        agents.add(b"%d" % number, AgentRecord(number, 1, 0, f"node{number}", 0.0))
     no_holders = SimpleNamespace(judge=lambda *_: Ruling(), outsiders=lambda _: outsiders)
     request = {"received": 0.0, "members": [], "is_minority": is_minority}
-    confirmations = Confirmations(peers, SimpleNamespace(renewed_at=renewed_at), nodes // 2 + 1, no_holders)
+    confirmations = Confirmations(agents, SimpleNamespace(renewed_at=renewed_at), nodes // 2 + 1, no_holders)
     confirmations.request(b"0", {"id": "first", **request}, 10.0)
     confirmations.request(b"0", {"id": "later", **request}, 10.1)
     for number in range(replies):

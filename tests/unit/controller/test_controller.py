@@ -12,7 +12,7 @@ import pytest
 
 from slurm_ft import __version__
 from slurm_ft.controller import controller as controllers
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
@@ -64,7 +64,7 @@ def test_agent_is_resynchronized_after_a_lost_message(tmp_path: Path, attempt: i
     server = FakeServer()
     controller = make_controller(tmp_path, server)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.RUNNING, attempt=2, step=1, pid=1),))
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", time.monotonic()))
     controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": attempt, "told": count})
     controller.dispatcher.send_acks()
     assert server.sent == [answer]
@@ -78,11 +78,11 @@ def test_agent_is_resynchronized_after_a_lost_message(tmp_path: Path, attempt: i
 def test_only_a_replica_with_a_live_commit_is_not_told_to_await_replica_0(tmp_path, state, committed, outlook):
     server = FakeServer()
     replies = []
-    server.send = lambda peer, message: replies.append(message)
+    server.send = lambda agent, message: replies.append(message)
     controller = make_controller(tmp_path, server)
-    peer = Replica(1, ("local1",), state=state, attempt=1, step=1, pid=1, committed=committed)
-    controller.supervisor.state = RunState((Replica(0, ("local0",)), peer), uses_torchft=True)
-    controller.peers.add(b"agent", Peer(1, 1, 0, "local1", time.monotonic()))
+    agent = Replica(1, ("local1",), state=state, attempt=1, step=1, pid=1, committed=committed)
+    controller.supervisor.state = RunState((Replica(0, ("local0",)), agent), uses_torchft=True)
+    controller.agents.add(b"agent", AgentRecord(1, 1, 0, "local1", time.monotonic()))
     controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 1, "told": 0})
     controller.dispatcher.send_acks()
     assert [reply["replica_0"] for reply in replies] == [outlook]
@@ -95,14 +95,14 @@ def test_notifying_many_survivors_does_not_delay_the_restart(tmp_path: Path) -> 
     replicas = [Replica(n, (f"h{n}",), state=state, attempt=1, step=1, pid=1) for n, state in enumerate(states)]
     controller.supervisor.state = RunState(tuple(replicas))
     for replica in replicas:
-        controller.peers.add(b"%d" % replica.id, Peer(replica.id, 1, 0, replica.hosts[0], time.monotonic()))
+        controller.agents.add(b"%d" % replica.id, AgentRecord(replica.id, 1, 0, replica.hosts[0], time.monotonic()))
     controller.training.progress.of(0).member = "replica_0:x"
 
     async def scenario() -> None:
         controller.survivors.notify()
         while "abort" not in server.sent:
             await asyncio.sleep(0)
-        controller.peers.send(b"0", {"type": "start"})
+        controller.agents.send(b"0", {"type": "start"})
         await asyncio.gather(*controller.tasks.running)
 
     asyncio.run(scenario())
@@ -115,7 +115,7 @@ def test_unlogged_attempt_is_adopted_with_its_failure(tmp_path: Path) -> None:
     server = FakeServer()
     controller = make_controller(tmp_path, server)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", time.monotonic()))
     controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 3, "told": 0})
     assert server.sent == ["who"]
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1}
@@ -131,7 +131,7 @@ def test_unlogged_attempt_is_adopted_with_its_failure(tmp_path: Path) -> None:
 def test_replica_with_a_missing_rank_fails(tmp_path: Path) -> None:
     controller = make_controller(tmp_path, FakeServer())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", time.monotonic()))
     timeout = controller.startup.spec.policy.agent_timeout
     for ranks, later, state in ((1, 99.0, State.TRAINING), (0, timeout, State.TRAINING), (0, 99.0, State.BROKEN)):
         controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 1, "told": 0, "ranks": ranks})
@@ -145,7 +145,7 @@ def test_resent_commits_are_logged_once(tmp_path: Path, known: int, recorded: ra
     acknowledged."""
     controller = make_controller(tmp_path, FakeServer())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", time.monotonic()))
     controller.training.progress.started(0, 1)
     for step in range(1, known + 1):
         controller.training.progress.replay(Event(0.0, Kind.COMMIT, 0, {"attempt": 1, "step": step, "committed": True}))
@@ -199,4 +199,4 @@ def test_heartbeat_interval_applies_right_after_the_hello(tmp_path: Path, monkey
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1, "attempt": 1}
     controller.dispatcher.dispatch(b"agent", hello)
-    assert controller.peers.silent(time.monotonic() + 8.0, 0.0) == []
+    assert controller.agents.silent(time.monotonic() + 8.0, 0.0) == []

@@ -35,7 +35,7 @@ def test_one_result_for_all_nodes(errors, error):
 def test_a_write_fails_with_its_last_node():
     world = Training()
     world.report(0)
-    world.peers.drop_step(0, 1)
+    world.agents.drop_step(0, 1)
     world.tracker.check_all()
     assert "are lost" in world.recorded[-1].data["error"]
 
@@ -76,7 +76,7 @@ def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
     monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(steps, "_wait_for_event", tick)
     world.report(0)
-    job_steps = steps.Steps(None, None, world.peers, None, asyncio.run, None, world.tracker.protect_survivors)
+    job_steps = steps.Steps(None, None, world.agents, None, asyncio.run, None, world.tracker.protect_survivors)
     job_steps._steps[0] = handle, asyncio.Event()
     job_steps.end(world.replica(0), 5.0, list)
     assert handle.kill.called
@@ -118,11 +118,11 @@ def test_survivors_write_as_soon_as_a_node_is_unreachable_and_keep_running():
     node = JitWrites(1, 60.0, socket, lambda: [0], report=pytest.fail, on_change=lambda: None)
     node.handle_packet(0, {"state": "armed"})
     commands = []
-    world.peers._server.send = lambda name, command: commands.append((name, command))
+    world.agents._server.send = lambda name, command: commands.append((name, command))
     spec = SimpleNamespace(policy=world.policy, cluster="slurm")
     prober = SimpleNamespace(is_unreachable=lambda address: address == "10.0.0.1", probe=lambda address: None)
-    world.peers.mark_seen(world.peers.get(b"0"), 100.0)
-    LivenessMonitor(spec, world.supervisor, world.peers, prober, can_probe=False).check(100.0)
+    world.agents.mark_seen(world.agents.get(b"0"), 100.0)
+    LivenessMonitor(spec, world.supervisor, world.agents, prober, can_probe=False).check(100.0)
     assert commands == [(b"0", {"type": "early_jit"})] and not world.asked
     node.write_early()
     assert to_ranks == [(0, "early_jit")] and node.state == "armed"
@@ -133,9 +133,9 @@ def test_an_unreachable_node_is_not_awaited_once_the_ranks_have_failed():
     world.fail(0)
     spec = SimpleNamespace(policy=world.policy, cluster="slurm")
     prober = SimpleNamespace(is_unreachable=lambda address: address == "10.0.0.1")
-    world.peers.mark_seen(world.peers.get(b"0"), 100.0)
+    world.agents.mark_seen(world.agents.get(b"0"), 100.0)
 
-    LivenessMonitor(spec, world.supervisor, world.peers, prober, can_probe=False).check(100.0)
+    LivenessMonitor(spec, world.supervisor, world.agents, prober, can_probe=False).check(100.0)
 
     assert world.replica(0).state is State.LOST
     assert world.replica(0).suspects == ("node1",)

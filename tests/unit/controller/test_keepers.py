@@ -13,7 +13,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.zygote.preload import modules_to_preload
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.checkpoints.held_states import RunSituation, survey
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.services.keepers import Keepers
@@ -87,7 +87,7 @@ def test_diverged_replica_does_not_restore_from_the_keeper(tmp_path: Path, parte
     paths.create()
     sent: list[dict[str, Any]] = []
     controller = Controller(paths, spec, LocalLauncher(), FakeServer(sent), "s")  # type: ignore[arg-type]
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", 0.0))
     failure = Failure(1.0, "", diverged=parted)
     controller.supervisor.effects.start_ranks(
         Replica(0, ("local0",), step=1, attempt=2, failure=failure, addresses={0: "a"}, agents={0: 1})
@@ -109,7 +109,7 @@ def test_only_a_given_up_step_reaches_the_ranks(
     paths.create()
     sent: list[dict[str, Any]] = []
     controller = Controller(paths, spec, LocalLauncher(), FakeServer(sent), "s")  # type: ignore[arg-type]
-    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
+    controller.agents.add(b"agent", AgentRecord(0, 1, 0, "local0", 0.0))
     controller.supervisor.effects.start_ranks(
         Replica(0, ("local0",), step=1, attempt=2, step_to_skip=step, addresses={0: "a"}, agents={0: 1})
     )
@@ -127,7 +127,7 @@ class FakeServer:
     def __init__(self, sent: list[dict[str, Any]]) -> None:
         self._sent = sent
 
-    def send(self, peer: bytes, message: dict[str, Any]) -> None:
+    def send(self, agent: bytes, message: dict[str, Any]) -> None:
         self._sent.append(message)
 
 

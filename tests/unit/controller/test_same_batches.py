@@ -3,7 +3,7 @@
 import pytest
 
 from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.core.state import Replica, RunState, State
 from tests.unit.controller.fake_server import FakeServer, make_controller
 
@@ -17,7 +17,7 @@ def controller_after(tmp_path, *packets, **state):
         reports = []
         aggregator = ReportAggregator(attempt, reports.append, print)
         aggregator.handle_packet(0, {"type": "batch_digest", "digest": digest, "is_conclusive": is_conclusive})
-        controller.dispatcher._on_report(Peer(replica, 1, 0, f"h{replica}", 0.0), *reports)
+        controller.dispatcher._on_report(AgentRecord(replica, 1, 0, f"h{replica}", 0.0), *reports)
     return controller
 
 

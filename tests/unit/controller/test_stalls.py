@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.history import History as ControllerHistory
 from slurm_ft.core.events import Kind
@@ -43,12 +43,12 @@ class Training:
         monkeypatch.setattr("slurm_ft.controller.controller.EventLog", lambda _: None)
         self.paths = RunPaths(folder)
         self.spec = RunSpec("run", ReplicaSpec(("true",)), replicas, cluster="local", policy=Policy(**policy))
-        self.peers = [Peer(n, 1, 0, "node", 0.0) for n in range(replicas)]
-        self.agents = [
+        self.agents = [AgentRecord(n, 1, 0, "node", 0.0) for n in range(replicas)]
+        self.aggregators = [
             ReportAggregator(
                 1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now), print
             )
-            for p in self.peers
+            for p in self.agents
         ]
         self.step = 0
         self.new_controller()
@@ -68,13 +68,15 @@ class Training:
             self.now = self.now + 10
             self.step = self.step + 1
             if loss is not None:
-                self.agents[0].handle_packet(0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss})
-            for peer, agent in zip(self.peers, self.agents, strict=True):
-                if peer.replica in stepping:
-                    agent.handle_packet(0, {"type": "optimizer_steps", "count": 1})
-                agent.flush()
+                self.aggregators[0].handle_packet(
+                    0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss}
+                )
+            for agent, aggregator in zip(self.agents, self.aggregators, strict=True):
+                if agent.replica in stepping:
+                    aggregator.handle_packet(0, {"type": "optimizer_steps", "count": 1})
+                aggregator.flush()
                 self.controller.dispatcher._on_heartbeat(
-                    b"agent", peer, {"attempt": 1, "ranks": 1, "works": works, **agent.heartbeat_fields()}
+                    b"agent", agent, {"attempt": 1, "ranks": 1, "works": works, **aggregator.heartbeat_fields()}
                 )
             self.controller.scan_replicas(self.now)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core import divergence
 from slurm_ft.core.divergence import WAIT, DivergenceDetector, Fingerprint, compare
@@ -290,9 +290,9 @@ def make_controller(tmp_path: Path, replicas: int, on_divergence: str = "note") 
 
 
 def stepped(controller: Controller, replica: int, world: int = 1) -> None:
-    peer = Peer(replica, 1, 0, f"node{replica}", 0.0)
+    agent = AgentRecord(replica, 1, 0, f"node{replica}", 0.0)
     controller.dispatcher._on_report(
-        peer, {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "age": 0.0, "world": world}
+        agent, {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "age": 0.0, "world": world}
     )
 
 
@@ -333,7 +333,7 @@ def test_restarted_program_reports_its_resume_source(tmp_path: Path, result: dic
     (replica,) = controller.supervisor.state.replicas
     controller.supervisor.state = RunState((replace(replica, attempt=2, ever_joined=True),))
     controller.dispatcher._on_report(
-        Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 2, "rank": 0, "n": 1, "world": 1, **result}
+        AgentRecord(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 2, "rank": 0, "n": 1, "world": 1, **result}
     )
     assert controller.supervisor.state.replicas[0].state is State.TRAINING
     controller.recorder.writer.close()
@@ -345,7 +345,7 @@ def test_restarted_program_reports_its_resume_source(tmp_path: Path, result: dic
 def test_first_attempt_has_no_resume_source(tmp_path: Path) -> None:
     controller = make_controller(tmp_path, 1)
     controller.dispatcher._on_report(
-        Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "loaded": False}
+        AgentRecord(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "loaded": False}
     )
     controller.recorder.writer.close()
     event = next(event for event in read(controller.paths.events) if event.kind is Kind.PROGRESSED)
@@ -372,7 +372,7 @@ def send_weights(controller: Controller, replica: int, value: float, step: int =
     """Sends a fingerprint from this replica."""
     fields = {"quorum_id": 1, "step": step, "ranks": {"0": {"size": 9, "whole": True, "norm": 1.0, "sums": [value]}}}
     controller.dispatcher._on_report(
-        Peer(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "n": 1, **fields}
+        AgentRecord(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "n": 1, **fields}
     )
 
 

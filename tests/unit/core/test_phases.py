@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.agents import AgentRecord
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core import phases
 from slurm_ft.core.commits import Commits, expand
@@ -78,9 +78,9 @@ def test_checkpoint_phase_lasts_until_the_last_rank_of_a_node_exits() -> None:
 
 def acknowledged(controller: Controller) -> int:
     """Returns the sequence number acknowledged in response to a heartbeat, after replica 0 has sent one message."""
-    peer = Peer(0, 1, 0, "n0", 0.0)
-    controller.dispatcher.deliveries.accept(peer.key, 1)
-    controller.dispatcher._on_heartbeat(b"0", peer, {"type": "alive", "attempt": 1, "told": 1, "ranks": 1})
+    agent = AgentRecord(0, 1, 0, "n0", 0.0)
+    controller.dispatcher.deliveries.accept(agent.key, 1)
+    controller.dispatcher._on_heartbeat(b"0", agent, {"type": "alive", "attempt": 1, "told": 1, "ranks": 1})
     return int(controller.dispatcher._acks[b"0"]["got"])
 
 
@@ -96,7 +96,7 @@ def test_phases_are_acknowledged_only_after_they_are_logged(tmp_path: Path) -> N
     )
     for replica in range(2):
         message = {"type": "phase", "phase": "checkpoint", "attempt": 1, "rank": 0, "n": 1, "age": 0.0}
-        controller.dispatcher._on_report(Peer(replica, 1, 0, f"n{replica}", 0.0), message)
+        controller.dispatcher._on_report(AgentRecord(replica, 1, 0, f"n{replica}", 0.0), message)
     assert controller.supervisor.pending_phases == {(0, 0): "checkpoint", (1, 0): "checkpoint"}
     assert acknowledged(controller) == 0, "the agent must resend it after a crash"
     assert not any(replica.writing for replica in controller.supervisor.state.replicas)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from slurm_ft.agent import failover
 from slurm_ft.agent.failover import MAX_STAGGER, MAX_TRIES, STAGGER, Election, HeadFailover
-from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.lease import Claim
@@ -108,14 +108,14 @@ def test_election_yields_exactly_one_head(tmp_path_factory, heads: int, works: l
 
 
 def test_controller_needs_half_of_its_agents_to_be_responsive() -> None:
-    peers = Peers(None)  # type: ignore[arg-type]
-    assert peers.half_are_responsive(100.0, 4.0, "node1")
+    agents = AgentRegistry(None)  # type: ignore[arg-type]
+    assert agents.half_are_responsive(100.0, 4.0, "node1")
     for replica, heard in enumerate((99.0, 99.0, 50.0, 50.0)):
-        peers.add(b"%d" % replica, Peer(replica, 1, 0, f"node{replica + 2}", heard))
-    assert peers.half_are_responsive(100.0, 4.0, "node1")
-    peers.add(b"4", Peer(4, 1, 0, "node6", 50.0))
-    assert not peers.half_are_responsive(100.0, 4.0, "node1")
-    assert peers.half_are_responsive(100.0, 4.0, "node6")  # the controller's own node cannot be partitioned
+        agents.add(b"%d" % replica, AgentRecord(replica, 1, 0, f"node{replica + 2}", heard))
+    assert agents.half_are_responsive(100.0, 4.0, "node1")
+    agents.add(b"4", AgentRecord(4, 1, 0, "node6", 50.0))
+    assert not agents.half_are_responsive(100.0, 4.0, "node1")
+    assert agents.half_are_responsive(100.0, 4.0, "node6")  # the controller's own node cannot be partitioned
 
 
 def test_agent_renews_its_claim_until_the_head_has_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

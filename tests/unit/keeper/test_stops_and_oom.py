@@ -181,7 +181,7 @@ def stopped_run(cluster, before_end):
     spec = RunSpec("r", ReplicaSpec(("true",)), policy=Policy(outage_timeout=0.0))
     supervisor = SimpleNamespace(state=world.supervisor.state, note=print)
     list_stored = partial(stored_checkpoints, cluster.paths, spec)
-    background = WriteBehind(cluster.paths, spec.policy, supervisor, world.peers, keepers, list_stored)
+    background = WriteBehind(cluster.paths, spec.policy, supervisor, world.agents, keepers, list_stored)
     world.tracker.uses_keepers = lambda: background.is_needed
     cluster.places = [cluster.paths.jit / "0/training"]
     before_end(keepers)

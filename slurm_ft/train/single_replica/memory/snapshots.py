@@ -68,7 +68,7 @@ class SnapshotBuffer:
         Call it once the copies of `fill` have arrived. `record` is an encoded dictionary.
         """
         fields: dict[str, Any] = {"checksum": checksum(self.memory.tensor_bytes())}
-        if _has_diverged(self.memory.layout, self._views):
+        if _is_nonfinite(self.memory.layout, self._views):
             fields[DIVERGED] = True
         self.memory.write_record(SNAPSHOT_NUMBER, merged(record, encode(fields)))
 
@@ -78,7 +78,7 @@ def merged(first: bytes, second: bytes) -> bytes:
     return first.removesuffix(b"}") + b"," + second.removeprefix(b"{")
 
 
-def _has_diverged(layout: MemoryLayout, views: list[torch.Tensor]) -> bool:
+def _is_nonfinite(layout: MemoryLayout, views: list[torch.Tensor]) -> bool:
     """Returns whether a sample finds NaN in several tensors.
 
     A sample suffices, because NaN spreads to all trained tensors. A single tensor may just be uninitialized.

@@ -58,8 +58,8 @@ RENDERERS = Part(
     "the pages, figures and metrics",
     ("observe.render", "observe.metrics", "observe.participation", "cli.dashboard", "cli.metrics", "cli.top"),
 )
-TEST_CLUSTERS = Part("the test clusters", ("testing",))
-PARTS = (SINGLE_REPLICA, PLANNER, SITE_TOOLS, RENDERERS, TEST_CLUSTERS)
+TEST_CLUSTER = Part("the test cluster", ("testing",))
+PARTS = (SINGLE_REPLICA, PLANNER, SITE_TOOLS, RENDERERS, TEST_CLUSTER)
 
 COMMANDS = {
     "check": (SITE_TOOLS, SINGLE_REPLICA),

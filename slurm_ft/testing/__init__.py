@@ -1,1 +1,1 @@
-"""Real single-machine Slurm and Kubernetes clusters, and container images, for tests and trials."""
+"""A real Slurm cluster on one machine, for tests and trials."""

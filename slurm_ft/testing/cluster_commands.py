@@ -1,4 +1,4 @@
-"""The commands that the CLIs of both test clusters have."""
+"""The commands that the CLI of any FolderCluster has."""
 
 from __future__ import annotations
 
@@ -12,11 +12,9 @@ from typing import Any, TypeVar
 import click
 
 from slurm_ft.errors import UsageError
-from slurm_ft.testing.devcluster_core import DevCluster
 from slurm_ft.testing.folder_cluster import FolderCluster
-from slurm_ft.testing.kubecluster_core import KubeCluster
 
-Cluster = TypeVar("Cluster", DevCluster, KubeCluster)
+Cluster = TypeVar("Cluster", bound=FolderCluster)
 Decorator = Callable[[Any], Any]
 
 
@@ -33,7 +31,9 @@ def attach_running(kind: type[Cluster], folder: Path | None) -> Cluster:
     return cluster
 
 
-def command_group(kind: type[Cluster], summary: str, folder_option: Decorator, shape_options: Decorator) -> click.Group:
+def command_group(
+    kind: type[FolderCluster], summary: str, folder_option: Decorator, shape_options: Decorator
+) -> click.Group:
     """Returns the CLI of this kind of cluster, to which its module adds its own commands."""
 
     @click.group(

@@ -17,7 +17,6 @@ from slurm_ft.errors import LaunchError, SlurmFTError, UsageError
 from slurm_ft.testing import devcluster_accounting
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
-from slurm_ft.testing import devcluster_quota as quota
 from slurm_ft.testing.devcluster_config import Shape
 from slurm_ft.testing.devcluster_network import Network, sweep
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
@@ -61,6 +60,7 @@ class DevCluster(FolderCluster):
     """
 
     MODULE = "slurm_ft.testing.devcluster"
+    shape: Shape
 
     def __init__(
         self,
@@ -209,7 +209,7 @@ class DevCluster(FolderCluster):
                 hint="they hang in the kernel, or belong to another user",
             )
         for host in self.hosts:
-            quota.release(self.network.namespace(host))
+            processes.unthrottle(self.network.namespace(host))
         with suppress(UsageError):  # without a shape, removing is safe too: it takes only this cluster's devices
             if not config.read_marker(self.folder)[0].netns:
                 return
@@ -279,7 +279,7 @@ class DevCluster(FolderCluster):
 
     def heal(self, host: str, interface: str = "") -> None:
         """Undoes `cut` and `slow` for a node, or only for one interface."""
-        had_quota = not interface and quota.release(self.network.namespace(host))
+        had_quota = not interface and processes.unthrottle(self.network.namespace(host))
         if self.shape.netns or not had_quota:
             self._require_netns(host).heal(host, interface)
 
@@ -295,7 +295,7 @@ class DevCluster(FolderCluster):
         """
         self._check_host(host)
         if cpus:
-            quota.throttle(self.network.namespace(host), cpus, lambda: [item.pid for item in self.processes(host)])
+            processes.throttle(self.network.namespace(host), cpus, lambda: [item.pid for item in self.processes(host)])
         if delay or rate or not cpus:
             self._require_netns(host).slow(host, delay, rate, interface)
 

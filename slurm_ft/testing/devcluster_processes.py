@@ -1,4 +1,4 @@
-"""Finds and kills the processes of a devcluster.
+"""Finds, kills and throttles the processes of a devcluster.
 
 Every query reads /proc, so a crash leaves no stale state. A process belongs to the cluster in directory F if:
 
@@ -15,10 +15,11 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from slurm_ft.errors import UsageError
 from slurm_ft.util import procfs
 from slurm_ft.util.syscalls import ProcessHandle
 
@@ -27,6 +28,11 @@ HOST = "SLURM_FT_DEVCLUSTER_HOST"
 DAEMONS = frozenset({"munged", "slurmctld", "slurmscriptd", "slurmd", "slurmdbd", "mariadbd"})
 WATCHER = "watcher"  # the value of HOST for the watcher process
 CLIENTS = frozenset({"srun", "salloc", "sbatch", "sattach"})
+CGROUPS = Path("/sys/fs/cgroup")
+CFS_PERIOD = 100_000
+"""In microseconds."""
+MOVE_ROUNDS = 3
+"""Passes over the process list, because a process may fork just before it is moved to another cgroup."""
 
 
 @dataclass(frozen=True)
@@ -140,3 +146,50 @@ def _host_by_log(pid: int, folder: Path) -> str:
     targets = procfs.descriptors(pid).values()
     logs = [target.removesuffix(" (deleted)") for target in targets if target.startswith(start)]
     return logs[0].removeprefix(start).removesuffix(".log") if logs else ""
+
+
+def throttle(name: str, cpus: float, pids: Callable[[], Iterable[int]]) -> None:
+    """Moves the processes into a cgroup that limits them and their future children to `cpus` cores."""
+    group = _cgroup(name)
+    try:
+        if group.parent == CGROUPS:
+            (CGROUPS / "cgroup.subtree_control").write_text("+cpu")
+        group.mkdir(exist_ok=True)
+        quota = max(1000, round(cpus * CFS_PERIOD))
+        if group.parent == CGROUPS:
+            (group / "cpu.max").write_text(f"{quota} {CFS_PERIOD}")
+        else:
+            (group / "cpu.cfs_period_us").write_text(str(CFS_PERIOD))
+            (group / "cpu.cfs_quota_us").write_text(str(quota))
+    except OSError as error:
+        hint = "this needs root and a writable /sys/fs/cgroup"
+        raise UsageError(f"this machine's control groups cannot be used: {error.strerror}", hint) from None
+    for _ in range(MOVE_ROUNDS):
+        _move(set(pids()) - set(_member_pids(group)), group)
+
+
+def unthrottle(name: str) -> bool:
+    """Removes the quota. Returns whether there was one."""
+    group = _cgroup(name)
+    if not group.is_dir():
+        return False
+    for _ in range(MOVE_ROUNDS):
+        _move(_member_pids(group), group.parent)
+    with suppress(OSError):  # a zombie is still there
+        group.rmdir()
+    return True
+
+
+def _move(pids: Iterable[int], group: Path) -> None:
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            (group / "cgroup.procs").write_text(str(pid))
+
+
+def _cgroup(name: str) -> Path:
+    """Returns the cgroup's directory under cgroup v2 or v1."""
+    return (CGROUPS if (CGROUPS / "cgroup.controllers").exists() else CGROUPS / "cpu") / name
+
+
+def _member_pids(group: Path) -> list[int]:
+    return [int(line) for line in (group / "cgroup.procs").read_text().split()]

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import IO, ClassVar, Self
+from typing import IO, Any, ClassVar, Self
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
@@ -50,9 +50,13 @@ class FolderCluster(ABC):
 
     MODULE: ClassVar[str]
     """The module with the cluster's CLI, whose hidden `watch` command is the watcher process."""
+    WATCHER_VARIABLES: ClassVar[Mapping[str, str]] = {}
+    """What the watcher needs to import that module."""
     START_SECONDS: ClassVar[float] = 60.0
+    shape: Any
+    """The size and the options of the cluster. Its `names` are those of the nodes."""
 
-    def __init__(self, folder: str | os.PathLike[str] | None, die_with: int | None) -> None:
+    def __init__(self, folder: str | os.PathLike[str] | None = None, die_with: int | None = None) -> None:
         self.folder = resolve(folder)
         self.owner = os.getpid() if die_with is None else die_with
 
@@ -176,7 +180,7 @@ class FolderCluster(ABC):
             raise UsageError(f"no process {self.owner} for --die-with: {error.strerror}") from None
         command = [*own_python(), "-m", self.MODULE, "watch", "--folder", str(self.folder)]
         with open(self.folder / "log" / "watcher.out", "ab") as out:
-            environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: WATCHER}
+            environment = {**outside_slurm(), **self.WATCHER_VARIABLES, CLUSTER_TAG: str(self.folder), HOST: WATCHER}
             detach([*command, "--owner", str(self.owner), str(started)], environment, out)
 
     # -- waiting and locking

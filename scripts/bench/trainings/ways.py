@@ -28,11 +28,14 @@ from slurm_ft.controller.services.staging import ARCHIVE_DIRECTORY
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.run_folder import event_log
-from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
 from trainings import log
 
 HERE = Path(__file__).parent
+sys.path.append(str(HERE.parents[2]))
+
+from tests.support import images  # noqa: E402
+
 TRAINER = str(HERE / "trainer.py")
 BIN = Path(sys.executable).parent
 TORCHRUN = "torchrun --max-restarts"

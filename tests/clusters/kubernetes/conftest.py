@@ -11,8 +11,8 @@ import pytest
 
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.testing import devcluster_network
-from slurm_ft.testing import kubecluster_config as config
-from slurm_ft.testing.kubecluster import KubeCluster
+from tests.clusters.kubernetes import kubecluster_config as config
+from tests.clusters.kubernetes.kubecluster import KubeCluster
 
 
 @pytest.fixture(scope="package")

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from slurm_ft.testing import devcluster_processes as processes
-from slurm_ft.testing.images import IMAGE
-from slurm_ft.testing.kubecluster import KubeCluster
+from tests.clusters.kubernetes.kubecluster import KubeCluster
 from tests.clusters.kubernetes.pod_template import amd_template
+from tests.support.images import IMAGE
 from tests.support.waiting import STARTUP, wait_until
 
 PODS = "/api/v1/namespaces/default/pods"

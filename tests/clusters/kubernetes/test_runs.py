@@ -18,10 +18,10 @@ from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.following import follow
 from slurm_ft.launch.kubernetes.manifests import REQUIRED, container
 from slurm_ft.launch.kubernetes.node_affinity import prefer_node
-from slurm_ft.testing.images import CHECKOUT, IMAGE
-from slurm_ft.testing.kubecluster import KubeCluster
+from tests.clusters.kubernetes.kubecluster import KubeCluster
 from tests.clusters.kubernetes.pod_template import amd_template
 from tests.processes.train import narrow_llama
+from tests.support.images import CHECKOUT, IMAGE
 from tests.support.waiting import STARTUP, wait_until
 from tests.support.watched_run import WatchedRun
 

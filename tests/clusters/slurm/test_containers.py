@@ -11,10 +11,10 @@ import pytest
 
 from slurm_ft import Cluster
 from slurm_ft.core.events import Kind
-from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
-from slurm_ft.testing.images import Image
 from tests.clusters.slurm.jobs import PROGRAMS, Job
+from tests.support import images
+from tests.support.images import Image
 
 
 def oci_conf(folder: Path) -> str:

@@ -13,9 +13,9 @@ import pytest
 
 from slurm_ft import env
 from slurm_ft.core.events import Kind
-from slurm_ft.testing import images
-from slurm_ft.testing.images import Image
 from tests.processes.local.running import Run
+from tests.support import images
+from tests.support.images import Image
 from tests.support.processes import lives
 from tests.support.waiting import STARTUP, wait_until
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.errors import UsageError
-from slurm_ft.testing import kubecluster_config as config
 from slurm_ft.testing.devcluster_network import Network
+from tests.clusters.kubernetes import kubecluster_config as config
 
 
 def test_node_and_pod_addresses_do_not_overlap(tmp_path: Path) -> None:

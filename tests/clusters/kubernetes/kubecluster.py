@@ -1,9 +1,9 @@
-"""A real Kubernetes on this machine, for trying and testing slurm-ft.
+"""A real Kubernetes on this machine, for tests. Run it from the root of the repository:
 
-    python -m slurm_ft.testing.kubecluster up --nodes 3
-    eval "$(python -m slurm_ft.testing.kubecluster env)"
+    python -m tests.clusters.kubernetes.kubecluster up --nodes 3
+    eval "$(python -m tests.clusters.kubernetes.kubecluster env)"
     kubectl get nodes
-    python -m slurm_ft.testing.kubecluster down
+    python -m tests.clusters.kubernetes.kubecluster down
 
 Each node is a containerd and a kubelet in their own network, PID and mount namespaces. Pods have addresses on
 one network with the nodes and the machine. Nothing is written outside the folder, and `down` leaves no process.
@@ -20,8 +20,8 @@ import click
 
 from slurm_ft.testing.cluster_commands import attach_running, command_group, examples
 from slurm_ft.testing.folder_cluster import run_command
-from slurm_ft.testing.kubecluster_config import Shape
-from slurm_ft.testing.kubecluster_core import KubeCluster
+from tests.clusters.kubernetes.kubecluster_config import Shape
+from tests.clusters.kubernetes.kubecluster_core import KubeCluster
 
 __all__ = ["KubeCluster", "main"]
 

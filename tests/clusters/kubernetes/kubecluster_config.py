@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import UsageError
-from slurm_ft.testing import devcluster_config, images
+from slurm_ft.testing import devcluster_config
 from slurm_ft.testing.devcluster_network import BLOCK, cluster_id
 from slurm_ft.util import secrets
+from tests.support import images
 
 PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")
 FROM_DEBIAN = ("etcd", "containerd", "ctr", "runc", "openssl")

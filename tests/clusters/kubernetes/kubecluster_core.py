@@ -18,18 +18,20 @@ import urllib.request
 from contextlib import suppress
 from http.client import HTTPResponse
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 from urllib.error import HTTPError
 
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing import devcluster_processes as processes
-from slurm_ft.testing import kubecluster_config as config
 from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS
 from slurm_ft.testing.devcluster_network import Network, sweep
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
-from slurm_ft.testing.kubecluster_config import CLAIM, CONTROL, Shape
+from tests.clusters.kubernetes import kubecluster_config as config
+from tests.clusters.kubernetes.kubecluster_config import CLAIM, CONTROL, Shape
+from tests.support.images import CHECKOUT
 
 COMMAND_TIMEOUT = 10.0
 CGROUPS = Path("/sys/fs/cgroup")
@@ -54,7 +56,8 @@ class KubeCluster(FolderCluster):
         UsageError: `nodes` or `gpus` is out of range.
     """
 
-    MODULE = "slurm_ft.testing.kubecluster"
+    MODULE = "tests.clusters.kubernetes.kubecluster"
+    WATCHER_VARIABLES = MappingProxyType({"PYTHONPATH": str(CHECKOUT)})
     START_SECONDS = 240.0
 
     def __init__(

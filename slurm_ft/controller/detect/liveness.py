@@ -97,8 +97,8 @@ class LivenessMonitor:
         host = agent.host
         problem = f"{host} has been unreachable" if unreachable else f"no heartbeat from the agent on {host}"
         problem = with_node_names(problem, self._supervisor.state.nodes)
-        origin: AgentData = {"step": agent.step, "index": agent.index, "host": agent.host}
+        origin: AgentData = {"step": agent.step, "index": agent.index, "host": host}
         if kind is Kind.AGENT_UNREACHABLE and self._agents.jit_states(replica):
-            agent["survivors_armed"] = True
+            origin["survivors_armed"] = True
             self._agents.send_to_replica(replica, {"type": "early_jit"})
         self._supervisor.record(kind, agent.replica, **origin, what=f"{problem} for {silence:.0f} s", age=silence)

@@ -142,7 +142,7 @@ VARIABLES = (
     Variable(WORKDIR, "agent", "the directory in which the run's command starts"),
     Variable(PINNED, "agent", "the folder with the copies of your files for restarts; empty with `--no-pin-files`"),
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
-    Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
+    Variable(SOCKET, "agent", "the socket on which slurm_ft.train.report sends progress to the agent"),
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),
     Variable(HOOKS, "launcher", "0 with `--no-hooks`"),
     Variable(ATTACH, "agent", "the rank that a wrapper's Python processes may be; unset it to run one unmodified"),

@@ -1,7 +1,6 @@
 """The contents of the API pages: the names that users need, in the order in which they need them.
 
-A listed name becomes a stable interface. Add it to tests/unit/docs/stable_names.txt, where it stays even if it is later
-removed from these lists.
+A listed name is a stable interface: programs that use it must work with the next release.
 """
 
 from __future__ import annotations
@@ -216,7 +215,7 @@ MESHES = Page(
         "Monarch": [
             Name("monarch", text_only=True),
             Name("monarch.SlurmFTJob", "state replacement restart on_save report save last_save close"),
-            received("monarch.Slot", "race", without="heard"),
+            received("monarch.Slot", "race"),
             Name("monarch.Team", "run of wait sync call_newest"),
             Name("monarch.Role", "setup ask ask_all"),
             Name("monarch.SyncedRole", "state_dict load_state_dict"),

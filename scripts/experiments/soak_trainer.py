@@ -17,8 +17,8 @@ from torch import nn
 from torchft import ProcessGroupGloo
 from torchft.local_sgd import LocalSGD
 
+from slurm_ft.train import report
 from slurm_ft.train.ft import Manager, own_address
-from slurm_ft.train.progress import report
 
 SYNCS = int(sys.argv[1])
 PAUSE = float(sys.argv[2])

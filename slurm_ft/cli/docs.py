@@ -14,33 +14,6 @@ from slurm_ft.errors import UsageError
 from slurm_ft.util.installation import MANUAL
 from slurm_ft.util.spelling import require_known
 
-MOVED_PAGES = {
-    "api": "api-training",
-    "containers": "install",
-    "decisions": "how-it-works",
-    "frameworks": "trainer",
-    "glossary": "index",
-    "health": "administration",
-    "keep": "own-loop",
-    "launching": "jobs",
-    "messages": "troubleshooting",
-    "nodes": "administration",
-    "preset-reference": "presets",
-    "protection": "index",
-    "python": "meshes",
-    "reports": "monitoring",
-    "requirements": "install",
-    "restart-policy": "restarts",
-    "saving": "checkpoints",
-    "slurm-settings": "administration",
-    "state": "checkpoints",
-    "submitting": "jobs",
-    "titan-data": "titan",
-    "titan-reference": "titan",
-    "torchft": "replicas",
-}
-"""The pages of earlier releases, which stored logs and copied templates still name, and where their topics are now."""
-
 
 class Heading(NamedTuple):
     line: int
@@ -65,29 +38,16 @@ def _contents() -> dict[str, list[str]]:
 
 def read(page: str, section: str = "") -> str:
     """Returns a page, or one section with its subsections. Raises UsageError if there is none of that name."""
-    has_moved = page in MOVED_PAGES
-    page = MOVED_PAGES.get(page, page)
     require_known("page", page, page_names())
     lines = (MANUAL / f"{page}.md").read_text(encoding="utf-8").splitlines(keepends=True)
     if not section:
         return "".join(lines)
     headings = list(_headings(lines))
     anchors = [heading.anchor for heading in headings]
-    if section not in anchors:
-        # The logs of earlier releases name sections that have since moved.
-        homes = [name for name in page_names() if section in _anchors(name)]
-        if len(homes) == 1:
-            return read(homes[0], section)
-        if has_moved:
-            return read(page)
     require_known("section", section, anchors)
     first = next(heading for heading in headings if heading.anchor == section)
     ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)
     return "".join(lines[first.line : next(ends, None)])
-
-
-def _anchors(page: str) -> list[str]:
-    return [heading.anchor for heading in _headings(read(page).splitlines())]
 
 
 def _headings(lines: list[str]) -> Iterator[Heading]:

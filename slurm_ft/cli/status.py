@@ -23,7 +23,8 @@ QUEUE_POLL_SECONDS = 1.0
 
 
 @common.command(
-    "status", examples=("slurm-ft status", "slurm-ft status titan-4711 1,3,5-8 --format REPLICA,STATE,STEP --noheader")
+    "status",
+    examples=("slurm-ft status", "slurm-ft status titan-4711 1,3,5-8 --format REPLICA,STATE,TRAIN_STEP --noheader"),
 )
 @common.run_argument
 @click.argument("replicas", required=False, metavar="[REPLICAS]")

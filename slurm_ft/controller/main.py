@@ -78,7 +78,7 @@ async def _main(options: argparse.Namespace) -> int:
     code = await controller.run(list(session.hosts), session.job_id, options.host)
     if not holder.deposed_by and controller.supervisor.state.ended is not None:
         with contextlib.suppress(BrokenPipeError):  # the head has died
-            os.write(options.last_word, str(code).encode())
+            os.write(options.result_fd, str(code).encode())
     return code
 
 
@@ -87,8 +87,7 @@ def _make_parser() -> argparse.ArgumentParser:
     for name in ("run-dir", "host", "address"):
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--epoch", type=int, required=True, help="the lease epoch that the head has acquired")
-    # The head of an older release may start this controller, so the option keeps its name.
-    parser.add_argument("--last-word", type=int, required=True, help="file descriptor to write the run's exit code to")
+    parser.add_argument("--result-fd", type=int, required=True, help="file descriptor to write the run's exit code to")
     return parser
 
 

@@ -268,7 +268,7 @@ def _choose_method(now: float, replica: Replica, due: list[str], state: RunState
         return Wait("until it can save")
     if forced:
         return Method.RESTART
-    # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
+    # These ranks cannot pause now. A restart costs the peers one sync step, and a straggler costs them more.
     is_straggler = due[0] not in moves.requested and due[0] not in moves.drained
     if is_straggler and _can_heal(replica, state):
         return Method.RESTART

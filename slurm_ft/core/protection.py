@@ -52,7 +52,7 @@ class StateDescription:
 
     @staticmethod
     def from_json(value: Mapping[str, Any]) -> StateDescription:
-        """Skips fields with an unknown name or type, which a rank of another release may send."""
+        """Skips fields with an unknown name or type, so that a malformed packet cannot end the controller."""
         defaults = vars(StateDescription())
         known = {name: value[name] for name, default in defaults.items() if type(value.get(name)) is type(default)}
         return StateDescription(**known)

@@ -237,7 +237,6 @@ def _suspects_of_launch(replica: Replica) -> tuple[str, ...]:
 def _fail(replica: Replica, event: Event, then: State) -> Replica:
     """Records the event as the attempt's failure, and moves the replica to the state `then`."""
     failure = failure_of(event, launch=replica.state is State.LAUNCHING)
-    failure = replace(failure, jit_resume=replica.loaded is not None and replica.loaded.source != "disk")
     failed = _with_failure(replica, failure).to(then, event.t)
     trained_silently = replica.state is State.RUNNING and ran_long(replica, event) and not event.data.get("hung")
     if trained_silently:

@@ -247,7 +247,6 @@ def _superseded(known: Failure, cause: Failure) -> Failure:
         attempt=known.attempt,
         number=known.number,
         consequence=known.symptom or known.consequence,
-        jit_resume=known.jit_resume,
         excused=known.excused,
     )
 

@@ -65,7 +65,6 @@ class Failure:
         diverged: The weights differed from the peers', so the keeper's copy must not be restored.
         cause: The class from known_errors.py, if any.
         nonfinite: The node is blamed for non-finite gradients.
-        jit_resume: The attempt has made no update since it loaded a state of slurm-ft's.
         refused: A rank has found that it would not continue the same training, so the replica must not restart.
         excused: It is put down to the memory that the keepers held.
         category: The stable name of its kind.
@@ -91,7 +90,6 @@ class Failure:
     diverged: bool = False
     cause: str = ""
     nonfinite: bool = False
-    jit_resume: bool = False
     refused: bool = False
     excused: bool = False
     category: str = ""
@@ -109,16 +107,6 @@ class Failure:
         kind, _, code = self.category.partition(" ")
         has_exited = kind == "exit" and code.isdigit() and int(code) < 128  # above that, a wrapper reports a signal
         return has_exited and not self.symptom
-
-    @property
-    def unfit(self) -> bool:
-        """Alias of `unhealthy`."""
-        return self.unhealthy
-
-    @property
-    def parted(self) -> bool:
-        """Alias of `diverged`."""
-        return self.diverged
 
 
 @dataclass(frozen=True)

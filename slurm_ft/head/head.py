@@ -302,7 +302,7 @@ def print_status(message: str) -> None:
 
 
 def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result_fd: int) -> list[str]:
-    run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={result_fd}"]
+    run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--result-fd={result_fd}"]
     node = [f"--host={location.host}", f"--address={location.address}"]
     return [*own_python(), "-m", "slurm_ft.controller.main", *run, *node]
 

@@ -56,7 +56,7 @@ class Allocation:
         kind: "slurm" starts job steps with srun. "local" starts processes on this machine.
         address: The IP address at which the other nodes reach this one.
         job_id: The Slurm job ID. Empty for a local allocation.
-        surroundings: The older name of `environ`.
+        environ: The environment variables that describe the Slurm job, or None for a local allocation.
         runs: The directory for the run folders of its meshes. Empty for the default of `processes`.
         is_remote: Whether this process runs outside of the job.
         is_repeatable: Whether its program is called again after a requeue or the loss of its node.
@@ -69,7 +69,7 @@ class Allocation:
     kind: str
     address: str
     job_id: str = ""
-    surroundings: Mapping[str, str] | None = field(default=None, repr=False)
+    environ: Mapping[str, str] | None = field(default=None, repr=False)
     runs: str = ""
     is_remote: bool = False
     is_repeatable: bool = False
@@ -77,11 +77,6 @@ class Allocation:
     job_hosts: tuple[str, ...] = field(default=(), repr=False)
     resources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, init=False, repr=False, compare=False)
     _holdings: Holdings = field(default_factory=Holdings, init=False, repr=False, compare=False)
-
-    @property
-    def environ(self) -> Mapping[str, str] | None:
-        """The environment variables that describe the Slurm job, or None for a local allocation."""
-        return self.surroundings
 
     @property
     def _job(self) -> AllocatedJob:
@@ -109,14 +104,13 @@ class Allocation:
         return Allocation(tuple(local_hosts(hosts)), "local", "127.0.0.1")
 
     @staticmethod
-    def here(surroundings: Mapping[str, str] | None = None, *, environ: Mapping[str, str] | None = None) -> Allocation:
+    def here(environ: Mapping[str, str] | None = None) -> Allocation:
         """Returns the allocation of the Slurm job in which this process runs.
 
         The job is cancelled if Slurm removes this node while a mesh or a `SlurmFTJob` is open, but never because the
         program has ended. If the node has gone silent, as after a power loss, the cancellation takes over five minutes.
 
         Args:
-            surroundings: The older name of `environ`.
             environ: The environment variables that describe the job. Default: `os.environ`.
 
         Raises:
@@ -126,9 +120,7 @@ class Allocation:
         from slurm_ft.submit.batch_step import is_secondary_task
         from slurm_ft.submit.placement import allocation_placement
 
-        if environ is None:
-            environ = os.environ if surroundings is None else surroundings
-        job_environ = dict(environ)
+        job_environ = dict(os.environ if environ is None else environ)
         try:
             job = allocation_placement(job_environ)
         except UsageError as error:

@@ -42,11 +42,6 @@ class Extent:
         return math.prod(self.sizes)
 
     @property
-    def nelements(self) -> int:
-        """Monarch's name for `size`."""
-        return self.size
-
-    @property
     def strides(self) -> tuple[int, ...]:
         """The row-major stride of each dimension."""
         return tuple(math.prod(self.sizes[axis + 1 :]) for axis in range(len(self.sizes)))

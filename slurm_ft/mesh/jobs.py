@@ -1,7 +1,4 @@
-"""Submits the job of an allocation. Its client is either the submitting process, or a function in its batch step.
-
-submitit pickles `Hold` and `RunClient`, so their import paths and field names must not change.
-"""
+"""Submits the job of an allocation. Its client is either the submitting process, or a function in its batch step."""
 
 from __future__ import annotations
 
@@ -24,6 +21,7 @@ from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.calls.runtime import Stopped
+from slurm_ft.mesh.client_port import Client
 from slurm_ft.mesh.lifetime import holder
 from slurm_ft.mesh.lifetime.own_job import OwnJob
 from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
@@ -57,7 +55,7 @@ MAX_ROUTES = 8
 class Hold:
     """The batch step of a job whose client is elsewhere. It leaves the job's environment in `environ_file`."""
 
-    client: holder.Client
+    client: Client
     environ_file: str
 
     def __call__(self) -> None:

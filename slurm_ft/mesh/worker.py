@@ -259,7 +259,7 @@ class Worker:
             local_rank=config["local"],
             incarnation=config["incarnation"],
             call=header["i"],
-            meet=self._rendezvous,
+            rendezvous=self._rendezvous,
         )
 
     def _spawn(self, header: Header, payload: bytes) -> Any:

@@ -160,7 +160,9 @@ class Context:
         local_rank: The index of the process on its node.
         incarnation: Starts at 0 and increases whenever the process is restarted.
         call: The ID of the running call.
-        meet: The older name of `rendezvous`.
+        rendezvous: The barrier function `(key, ranks, value, timeout)` that `torch_device_mesh` uses. It blocks until
+            all `ranks` of the running call have joined under `key`. One rank supplies `value`, the others pass None,
+            and it returns that value to all of them.
     """
 
     rank: Point
@@ -170,16 +172,9 @@ class Context:
     local_rank: int
     incarnation: int
     call: int = 0
-    meet: Callable[[str, list[int], str | None, float], str] | None = field(default=None, repr=False, compare=False)
-
-    @property
-    def rendezvous(self) -> Callable[[str, list[int], str | None, float], str] | None:
-        """The barrier function `(key, ranks, value, timeout)` that `torch_device_mesh` uses.
-
-        It blocks until all `ranks` of the running call have joined under `key`. One rank supplies `value`, the others
-        pass None, and it returns that value to all of them.
-        """
-        return self.meet
+    rendezvous: Callable[[str, list[int], str | None, float], str] | None = field(
+        default=None, repr=False, compare=False
+    )
 
     @property
     def message_rank(self) -> Point:

@@ -51,7 +51,7 @@ class Slot:
         host: The node name.
         address: The Monarch address of the worker loop. Empty until it is up.
         pid: The process ID of the worker loop. 0 until it is up.
-        heard: The older name of `last_seen`.
+        last_seen: The `time.monotonic()` value at which its node last counted as reachable.
         up: A future that completes when the worker loop first reports its address.
         lost: A future that completes with the reason when the worker loop fails or the job is closed.
         role: The name of its mesh.
@@ -62,21 +62,12 @@ class Slot:
     host: str
     address: str = ""
     pid: int = 0
-    heard: float = 0.0
+    last_seen: float = 0.0
     up: concurrent.futures.Future[None] = field(default_factory=concurrent.futures.Future)
     lost: concurrent.futures.Future[str] = field(default_factory=concurrent.futures.Future)
     _mesh: Any = None
     role: str = ""
     _rank: ProcessMesh | None = field(default=None, repr=False, compare=False)
-
-    @property
-    def last_seen(self) -> float:
-        """The `time.monotonic()` value at which its node last counted as reachable."""
-        return self.heard
-
-    @last_seen.setter
-    def last_seen(self, value: float) -> None:
-        self.heard = value
 
     @property
     def host_mesh(self) -> Any:

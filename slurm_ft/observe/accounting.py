@@ -155,7 +155,7 @@ def _notes(
 ) -> Iterable[str]:
     for job in jobs:
         yield from _derived(job, steps, code)
-    in_place = sum(1 for step in steps for incident in step.incidents if "in place" in incident.rung)
+    in_place = sum(1 for step in steps for incident in step.incidents if "in place" in incident.restart_level)
     if in_place:
         failures = text.plural(in_place, "failure")
         yield f"{failures} recovered in place: sacct does not show in-place restarts, because the job step continues"

@@ -97,7 +97,8 @@ class Incident:
         stages: Seconds from the failure to each observed stage of the recovery, such as `detected`, `relaunched`,
             `joined`, `healed` and `committed`.
         relaunched_attempt: The attempt that replaced the failed one, if any.
-        rung: Same as `restart_level`.
+        restart_level: `in place`, `by step` (in a new job step) or `spare`; for a failover, `to NODE`. Empty before the
+            restart.
         outcome: `open`, `healed` (recovered), `failed again`, `given up`, `stopped`, `finished` (the other replicas
             finished first), `interrupted` (the job ended) or `parted` (the weights still differ).
         why: The reason for the outcome, if the replica did not recover.
@@ -130,7 +131,7 @@ class Incident:
     traceback: str = ""
     stages: dict[str, float] = field(default_factory=dict)
     relaunched_attempt: int | None = None
-    rung: str = ""
+    restart_level: str = ""
     outcome: str = "open"
     why: str = ""
     source: str = ""
@@ -181,14 +182,9 @@ class Incident:
         return self.stages.get("committed", self.stages.get("progressed"))
 
     @property
-    def restart_level(self) -> str:
-        """`in place`, `by step` (in a new job step) or `spare`; for a failover, `to NODE`. Empty before the restart."""
-        return self.rung
-
-    @property
     def restart_description(self) -> str:
         """The restart level, for display."""
-        return RESTART_LEVELS.get(self.rung, self.rung)
+        return RESTART_LEVELS.get(self.restart_level, self.restart_level)
 
     @property
     def cause_description(self) -> str:
@@ -222,9 +218,3 @@ class Incident:
         if commits.committed and overlaps:
             others = len(set(vote.replicas) - {self.replica, *down})
             self.survivor_commits += others * commits.within(self.failed, self.closed)
-
-    # Aliases for names in earlier releases.
-    state_words = source_description
-    repaired_after = recovery_seconds
-    mark = record_stage
-    survived = count_vote

@@ -94,7 +94,7 @@ class Report:
     """The data behind `slurm-ft report`.
 
     Attributes:
-        snapshot: Same as `status`.
+        status: The run's status as of its last event.
         sessions: How many times the run was started, including each requeue and resume.
         incidents: The failures in all of the run's jobs, in the order of their detection.
         goodput: How the replicas' time was spent.
@@ -103,8 +103,8 @@ class Report:
         failures: The number and first failure of each replica that failed permanently.
         end_reason: Why the run ended. Empty while it runs.
         advice: Up to three suggestions, the most useful first.
-        unfit: Same as `unhealthy`.
-        slow_before: Same as `past_stragglers`.
+        unhealthy: The nodes that currently fail their health check, each with the check's message.
+        past_stragglers: Descriptions of stragglers that recovered or were replaced. Current ones are in `status.notes`.
         damaged: The number of unreadable lines in the event log. Their events are missing from the report.
         checkpoints: The final checkpoint, or else the latest. Independent replicas have one each, by replica number.
         resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
@@ -119,7 +119,7 @@ class Report:
         failure_lines: The failures of the replicas in `failures`, for display.
     """
 
-    snapshot: RunStatus
+    status: RunStatus
     sessions: int
     incidents: tuple[Incident, ...]
     goodput: Goodput
@@ -128,8 +128,8 @@ class Report:
     failures: tuple[tuple[int, Failure], ...]
     end_reason: str
     advice: tuple[str, ...]
-    unfit: Mapping[str, str]
-    slow_before: tuple[str, ...] = ()
+    unhealthy: Mapping[str, str]
+    past_stragglers: tuple[str, ...] = ()
     damaged: int = 0
     checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
@@ -144,11 +144,6 @@ class Report:
     failure_lines: tuple[str, ...] = ()
 
     @property
-    def status(self) -> RunStatus:
-        """The run's status as of its last event."""
-        return self.snapshot
-
-    @property
     def was_interrupted(self) -> bool:
         """Whether a failure, a move or a new job has interrupted the training. Only then is goodput worth showing."""
         return self.training.has_failed or bool(self.moves) or self.sessions > 1
@@ -157,16 +152,6 @@ class Report:
     def has_planned_restarts(self) -> bool:
         """Whether a stop, a time limit or a move has cost time, and the training has gone on."""
         return self.goodput.planned > 0 and (bool(self.moves) or self.sessions > 1)
-
-    @property
-    def unhealthy(self) -> Mapping[str, str]:
-        """The nodes that currently fail their health check, each with the check's message."""
-        return self.unfit
-
-    @property
-    def past_stragglers(self) -> tuple[str, ...]:
-        """Descriptions of stragglers that recovered or were replaced. Current ones are in `status.notes`."""
-        return self.slow_before
 
     @property
     def final_model(self) -> str | None:
@@ -190,7 +175,7 @@ def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int, queries_slurm: bool
     newest = with_newest(status, paths)
     # Only the summary uses state.json. The replicas' figures are those of the event log, as in earlier releases.
     current = newest if status.ended is None else replace(status, replicas=newest.replicas)
-    return replace(computed, snapshot=status, training=training.summarize(ledger, current), damaged=damaged)
+    return replace(computed, status=status, training=training.summarize(ledger, current), damaged=damaged)
 
 
 def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
@@ -202,7 +187,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
     failed = [r for r in ledger.state.replicas if r.state is State.FAILED]
     firsts = [first for replica in failed for first in story.failures_of(replica.id, ledger)[:1]]
     return Report(
-        snapshot=status,
+        status=status,
         sessions=len(ledger.sessions),
         incidents=incidents,
         goodput=goodput,
@@ -216,7 +201,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         out_of_sync=bool(sync_warnings(ledger.state)),
         has_diverged=ledger.state.has_diverged,
         nonfinite=tuple(ledger.state.nonfinite.values()),
-        unfit=ledger.state.unhealthy_nodes,
+        unhealthy=ledger.state.unhealthy_nodes,
         checkpoints=ledger.checkpoints.results(),
         resumes=tuple(
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
@@ -225,7 +210,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         training=training.summarize(ledger, status),
         transfers=tuple(ledger.transfers.all),
         jit_checkpoints=tuple(ledger.jit.all),
-        slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
+        past_stragglers=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
     )
 
 

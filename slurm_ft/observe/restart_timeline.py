@@ -37,9 +37,9 @@ def record_restart(
     data = event.data
     if event.kind is Kind.HOST_REPLACED:
         has_own_node_returned = data.get("bad") == data.get("spare")
-        incident.rung = "" if has_own_node_returned else SPARE
-    elif event.kind is Kind.STEP_LAUNCHED and incident.rung != SPARE:
-        incident.rung = BY_STEP
+        incident.restart_level = "" if has_own_node_returned else SPARE
+    elif event.kind is Kind.STEP_LAUNCHED and incident.restart_level != SPARE:
+        incident.restart_level = BY_STEP
     elif event.kind is Kind.RANKS_STARTED and incident.relaunched_attempt is None:
         _record_relaunch(incident, event, t)
         if data.get("recovered") or not expects_progress:  # the processes of a mesh need not report progress
@@ -64,8 +64,8 @@ def find_recovering_commit(incident: Incident, event: Event, votes: Sequence[Vot
 
 def _record_relaunch(incident: Incident, event: Event, t: float) -> None:
     incident.relaunched_attempt = event.data.get("attempt")
-    if not incident.rung and event.data.get("rung") == IN_PLACE:
-        incident.rung = IN_PLACE
+    if not incident.restart_level and event.data.get("rung") == IN_PLACE:
+        incident.restart_level = IN_PLACE
     incident.record_stage("relaunched", t)
 
 

@@ -32,7 +32,7 @@ class Failovers:
         self._book.close(HEAD, "failed again")
         host = str(event.data.get("before", ""))
         incident = Incident(HEAD, event.epoch, t - silence, f"the head on {host} was lost", "head lost", host=host)
-        incident.rung = f"to {event.data.get('host', '?')}"
+        incident.restart_level = f"to {event.data.get('host', '?')}"
         incident.record_stage("detected", t)
         incident.record_stage("head", t + (get_number(event.data, "up") or 0.0))
         incident.record_stage("controller", event.t)
@@ -89,7 +89,7 @@ def track_divergence(book: IncidentBook, event: Event, state: RunState) -> None:
     incident = book.find_open(WEIGHTS)
     if divergence is None:
         if incident is not None:
-            incident.rung = f"{incident.what}; they are equal again at sync step {event.data['step']}"
+            incident.restart_level = f"{incident.what}; they are equal again at sync step {event.data['step']}"
             book.close(WEIGHTS, "healed")
     elif incident is not None:
         incident.what = divergence.what

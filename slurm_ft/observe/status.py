@@ -31,7 +31,6 @@ COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "ATTEMPT", "RESTARTS", "CO
 RIGHT = (
     "REPLICA",
     "TRAIN_STEP",
-    "STEP",
     "ATTEMPT",
     "RESTARTS",
     "COMMITTED",
@@ -41,7 +40,7 @@ RIGHT = (
     "QUORUM",
     "TIME",
 )
-TRAINING_COLUMNS = frozenset({"TRAIN_STEP", "STEP", "COMMITTED", "LOSS", "LOSS_STEP", "TOKENS"})
+TRAINING_COLUMNS = frozenset({"TRAIN_STEP", "COMMITTED", "LOSS", "LOSS_STEP", "TOKENS"})
 JOB_COLUMNS = ("JOB", "STARTED", "WAITED", "ELAPSED", "RESTARTS", "END")
 RECENT_JOBS = 5
 STALE_SECONDS = 10.0
@@ -240,10 +239,6 @@ class RunStatus:
         if alive is False:
             return "DEAD"
         return "STOPPING" if self.stop else "RUNNING"
-
-
-Snapshot = RunStatus
-"""The older name of `RunStatus`."""
 
 
 def from_state(value: Mapping[str, Any]) -> RunStatus:
@@ -519,7 +514,6 @@ def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
         "STATE": row.state,
         "HOSTS": text.hostlist(row.hosts),
         "TRAIN_STEP": text.number(row.step, 0),
-        "STEP": text.number(row.step, 0),  # short alias
         "ATTEMPT": text.number(row.attempt, 0),
         "RESTARTS": text.number(row.restarts, 0),
         "COMMITTED": text.number(row.committed, 0),

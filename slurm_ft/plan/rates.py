@@ -140,7 +140,7 @@ def _cause(incident: Incident) -> SimulatedCause:
         return SimulatedCause.HOST
     if incident.cause in ("hang", LEFT_OUT):
         return SimulatedCause.HANG
-    return SimulatedCause.GPU if incident.rung == SPARE else SimulatedCause.PROCESS
+    return SimulatedCause.GPU if incident.restart_level == SPARE else SimulatedCause.PROCESS
 
 
 def measure_recovery(incidents: Iterable[Incident]) -> RecoveryTimes:
@@ -151,7 +151,7 @@ def measure_recovery(incidents: Iterable[Incident]) -> RecoveryTimes:
         relaunched = incident.stages.get("relaunched")
         joined = incident.stages.get("joined", incident.stages.get("progressed"))
         cause = _cause(incident)
-        stage = {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.rung)
+        stage = {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.restart_level)
         if detected is not None and cause is not SimulatedCause.HANG:
             durations.setdefault("host" if cause is SimulatedCause.HOST else "process", []).append(detected)
         if detected is not None and relaunched is not None and stage:

@@ -27,8 +27,6 @@ from slurm_ft.submit.time_limit import time_limit_alarm, warning_seconds
 class SuperviseRun:
     """Runs the head on the job's first node, and exits with the run's exit code.
 
-    Queued jobs hold a pickle of this class, so its import path and field names must not change.
-
     Attributes:
         spec: The RunSpec as JSON.
         run_dir: The run folder. It may have placeholders (run_folder/naming.py).

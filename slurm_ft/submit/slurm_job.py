@@ -47,9 +47,6 @@ from slurm_ft.submit.submitted_run import (
 )
 from slurm_ft.util import lookup, private
 
-LookAfter = SuperviseRun
-"""Compatibility alias: jobs queued by earlier releases unpickle this name."""
-
 
 def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Submitted:
     """Submits a run as a chain of `count` jobs and returns the first. `shared` skips the check for a local disk.

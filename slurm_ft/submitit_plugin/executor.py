@@ -21,16 +21,12 @@ from submitit.slurm.slurm import SlurmExecutor, _make_sbatch_string
 
 from slurm_ft.submitit_plugin.auto_executor import SLURM_FT_PARAMETERS, patch_auto_executor
 from slurm_ft.submitit_plugin.environment import NAME
-from slurm_ft.submitit_plugin.job import WARNING_SIGNAL, JobState, SlurmFTJob
+from slurm_ft.submitit_plugin.job import WARNING_SIGNAL, SlurmFTJob
 from slurm_ft.util.own_python import own_python
 
 if TYPE_CHECKING:
     from slurm_ft.core.spec import RunSpec
     from slurm_ft.settings.config import Settings
-
-
-# Pickles from earlier releases import JobState and SlurmFTJob from this module.
-__all__ = ["JobState", "SlurmFTExecutor", "SlurmFTJob"]
 
 
 class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are skipped by mypy

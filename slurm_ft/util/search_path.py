@@ -1,7 +1,4 @@
-"""Lets a launched program and a mesh's workers import the same modules as the program that has started them.
-
-Queued jobs have pickled `adopt`, so its import path and arguments must not change.
-"""
+"""Lets a launched program and a mesh's workers import the same modules as the program that has started them."""
 
 from __future__ import annotations
 

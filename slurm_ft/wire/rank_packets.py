@@ -202,7 +202,7 @@ class BatchDigest(_Packet):
 
 
 class DataMode(_Packet):
-    """The program commits every training step; see `train.progress.report_exact_data`."""
+    """The program commits every training step; see `train.runtime.progress.report_exact_data`."""
 
     exact: bool
     skipped_step: int | None

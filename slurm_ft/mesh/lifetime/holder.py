@@ -22,8 +22,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.mesh.client_port import CONNECT_TIMEOUT
-from slurm_ft.mesh.client_port import Client as Client  # queued jobs have pickled it under this name
+from slurm_ft.mesh.client_port import CONNECT_TIMEOUT, Client
 from slurm_ft.mesh.lifetime.own_job import OwnJob
 from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.slurm.client import SlurmClient, Unreachable

@@ -22,6 +22,7 @@ from slurm_ft.launch.slurm.srun_command import (
     site_allocation,
     step_environment,
 )
+from slurm_ft.mesh.client_port import Client
 from slurm_ft.mesh.lifetime import holder
 from slurm_ft.util import secrets
 from slurm_ft.util.files import write_atomic
@@ -50,7 +51,7 @@ class Tether:
             raise LaunchError(f"cannot listen on {address}: {error.strerror}", "check SLURM_FT_ADDRESS") from None
         greeting = secrets.token_hex(8)
         port = self._listener.getsockname()[1]
-        self.client = holder.Client(address, port, greeting, str(folder / f"{greeting}.pulse") if folder else "")
+        self.client = Client(address, port, greeting, str(folder / f"{greeting}.pulse") if folder else "")
         self._closed = threading.Event()
         self.was_contacted = False
         self.on_disconnect: Callable[[], None] = lambda: None

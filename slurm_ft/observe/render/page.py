@@ -161,7 +161,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     """Returns the template variables."""
     data = report.of_ledger(ledger, paths, damaged, queries_slurm=True)
     if data.status.ended is None:
-        data = replace(data, snapshot=with_jobs(with_newest(data.status, paths), ledger))
+        data = replace(data, status=with_jobs(with_newest(data.status, paths), ledger))
     alive = liveness.is_alive(paths, data.status, now)
     status = data.status
     data = replace(report.with_shown_incidents(data, alive), training=training.summarize(ledger, status, alive))

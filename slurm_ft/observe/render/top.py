@@ -111,7 +111,7 @@ def incident_line(incident: Incident, now: float) -> str:
     )
 
 
-COLUMNS = ("REPLICA", "STATE", "HOSTS", "STEP", "RESTARTS", "LOSS", "REASON")
+COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "RESTARTS", "LOSS", "REASON")
 MAX_HOSTS_WIDTH = 16
 FOLLOWED_LINES = 200
 WRAP_INDENT = 4

@@ -264,15 +264,6 @@ class Manager(ManagerBase):
         return frozenset(quorum.replica_ids)
 
     @property
-    def not_without(self) -> frozenset[str]:
-        """The former name of `required_members`."""
-        return self.required_members
-
-    @not_without.setter
-    def not_without(self, members: frozenset[str]) -> None:
-        self.required_members = members
-
-    @property
     def warming_up(self) -> bool:
         """Whether the current training step is a warm-up."""
         return self.sync_step_state.phase is SyncPhase.WARMING_UP

@@ -8,7 +8,4 @@ Importing this package does not import torch.
 
 from slurm_ft.train.titan.cli import PRELOAD, command, main, needs_check
 
-PRELOAD_WITHOUT_GPU = (*PRELOAD,)
-"""Kept for compatibility. All nodes now preload the same modules."""
-
-__all__ = ["PRELOAD", "PRELOAD_WITHOUT_GPU", "command", "main", "needs_check"]
+__all__ = ["PRELOAD", "command", "main", "needs_check"]

@@ -30,7 +30,7 @@ USERS = ("games", "news", "nobody")
 
 PROGRAM = """\
 import os, sys, time
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 if os.environ["SLURM_FT_HOST"] == "node2":
     raise RuntimeError("CUDA error: uncorrectable ECC error encountered")

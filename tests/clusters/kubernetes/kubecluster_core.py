@@ -279,8 +279,6 @@ class KubeCluster(FolderCluster):
         response: HTTPResponse = urllib.request.urlopen(request, timeout=COMMAND_TIMEOUT, context=context)
         return response
 
-    ask = request  # released name
-
     def _responds(self, path: str) -> bool:
         try:
             self.api(path)

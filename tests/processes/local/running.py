@@ -30,7 +30,7 @@ LEFTOVER_SECONDS = 20.0
 TRAINS = """
 import os, signal, sys, time
 from pathlib import Path
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 folder, replica, attempt, rank = (os.environ[n] for n in ("RUN_TEST", "SLURM_FT_REPLICA", "SLURM_FT_ATTEMPT", "RANK"))
 if "stubborn" in sys.argv[1:]:

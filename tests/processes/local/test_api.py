@@ -21,7 +21,7 @@ from tests.support.waiting import STARTUP, wait_until
 ENDLESS = 10**6
 TRAINS = """
 import sys, time
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 for step in range(1, int(sys.argv[1]) + 1):
     report(step, loss=1 / step)
     time.sleep(0.02)

@@ -27,10 +27,10 @@ JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "here", "SLURM_JOB_NUM_NODES":
        "SLURMD_NODENAME": "here", "SLURM_JOB_NAME": "job"}  # fmt: skip
 PROGRAM = """
 import time
-from slurm_ft.train import progress
+from slurm_ft.train import report
 
 for step in range(1, 6000):  # longer than a test may take
-    progress.report(step)
+    report(step)
     time.sleep(0.1)
 """
 

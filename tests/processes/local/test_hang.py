@@ -14,7 +14,7 @@ from tests.processes.local.running import Run, a_run
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 def one_step():
     time.sleep(0.05)

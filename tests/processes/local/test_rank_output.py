@@ -12,7 +12,7 @@ from tests.processes.local.stand_ins import QUICK_LAUNCHER
 PROGRAM = """
 import os, sys, time
 from pathlib import Path
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 folder = Path(os.environ["RUN_TEST"])
 log = Path(sys.argv[1], os.environ["RANK"] + ".log")

@@ -27,7 +27,7 @@ from pathlib import Path
 
 import wandb
 from torch.utils.tensorboard import SummaryWriter
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 checkpoint = Path("checkpoint")
 step = int(checkpoint.read_text()) if checkpoint.exists() else 0

@@ -437,12 +437,11 @@ def test_invalid_shape_is_rejected(per_host: dict[str, int], options: dict[str, 
         Allocation.local(hosts=2).processes(per_host, **options)
 
 
-@pytest.mark.parametrize("keyword", ["environ", "surroundings"])
-def test_here_reads_the_given_environment(keyword):
+def test_here_reads_the_given_environment():
     environ = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-2]", "SLURM_FT_ADDRESS": "127.0.0.1"}
-    allocation = Allocation.here(**{keyword: environ})
+    allocation = Allocation.here(environ=environ)
     assert (allocation.job_id, allocation.hosts) == ("7", ("n1", "n2"))
-    assert allocation.environ == allocation.surroundings == environ
+    assert allocation.environ == Allocation.here(environ).environ == environ
 
 
 def test_here_fails_outside_a_slurm_job() -> None:

@@ -26,7 +26,7 @@ class Trainer(Actor):
     @endpoint
     def step(self, batch, meets=True):
         if meets:
-            context().meet(f"{context().call}/step", [0, 1], "", TIMEOUT)  # like a collective, it needs both
+            context().rendezvous(f"{context().call}/step", [0, 1], "", TIMEOUT)  # like a collective, it needs both
         self.batches.append(batch)
 
     @endpoint

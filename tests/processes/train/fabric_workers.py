@@ -30,7 +30,7 @@ def fabric_writes_in_place() -> None:
     """Receives two consecutive steps, into new tensors and into the receiver's own."""
     donor = make(chunk_bytes=1000)
     own = big_state(9)
-    for receiver in (make(way=BACKEND), make(backend=BACKEND, into=lambda: own)):
+    for receiver in (make(backend=BACKEND), make(backend=BACKEND, into=lambda: own)):
         for step in (1, 2):
             donor.send_checkpoint([1], step, big_state(step), LONG)
             assert same(receiver.recv_checkpoint(0, donor.metadata(), step, LONG), big_state(step))

@@ -150,7 +150,3 @@ def test_text_encodings_and_line_endings(in_fork, tmp_path):
     for name, text in {"A.TXT": "one\ntwo", "b.jsonl": '{"text": "three"}\n{"text": "four"}'}.items():
         (tmp_path / name).write_bytes(text.replace("\n", "\r\n").encode("utf-16"))
     in_fork(workers.texts, str(tmp_path), ["one\ntwo\n", "three", "four"])
-
-
-def test_former_module_names_still_import(in_fork):
-    in_fork(workers.former_modules)

@@ -304,7 +304,7 @@ def diloco_half(role: str, folder: str) -> None:
         if second and role == "dies":
             send("dying")
             os.kill(os.getpid(), signal.SIGKILL)
-        if second and role == "fails" and not manager.not_without:
+        if second and role == "fails" and not manager.required_members:
             while not committed_it.exists():
                 time.sleep(0.01)
             manager.report_error(RuntimeError("a chunk of the dead one is missing"))
@@ -312,14 +312,14 @@ def diloco_half(role: str, folder: str) -> None:
             fetched.touch()
         # A vote withdraws the donor's state. A receiver that came later would wait until this short training is over,
         # and no controller keeps it from training alone then.
-        is_donor = second and role == "fails" and manager.not_without and len(manager.members) > 1
+        is_donor = second and role == "fails" and manager.required_members and len(manager.members) > 1
         while is_donor and not fetched.exists():
             time.sleep(0.01)
         committed = bool(vote(*args, **kwargs))
         if second and role == "commits":
             assert committed, "it had all it needed"
             committed_it.touch()
-        if second and role == "fails" and manager.not_without:
+        if second and role == "fails" and manager.required_members:
             tried.touch()
         return committed
 
@@ -968,13 +968,6 @@ def curves(folder: Path) -> None:
     for name in ("loss", "validation"):
         values = [(item.step, item.value) for item in shown.Scalars(name)]
         assert values == [(step, 1 if step < 6 else 2 if step < 9 else 4) for step in range(1, 15)], values
-
-
-def former_modules() -> None:
-    from slurm_ft.train import config_registry, titan_ft, titan_parts
-
-    config = config_registry.llama3_debugmodel()
-    assert isinstance(config, titan_ft.Trainer.Config) and isinstance(config.dataloader, titan_parts.TextLoader.Config)
 
 
 def peer_progress() -> None:

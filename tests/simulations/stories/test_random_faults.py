@@ -62,7 +62,7 @@ def test_seed_determines_the_whole_story():
 def test_story_closes_its_own_descriptors_and_no_others():
     """A thread that an earlier test has left behind can open a pipe during a story."""
     with training(1, 1) as cluster:
-        own = int(cluster.kernel.living("controller")[0].option("last-word"))
+        own = int(cluster.kernel.living("controller")[0].option("result-fd"))
         os.fstat(own)
         reader, writer = os.pipe()
     with pytest.raises(OSError, match="Bad file descriptor"):

@@ -92,7 +92,7 @@ class Cluster:
         parent = this_process()
         for descriptor in pass_fds:  # all processes share one table of descriptors, and the parent closes this one
             inherited = f"={os.dup(descriptor)}"
-            argv = [word.replace(f"={descriptor}", inherited) if "--last-word" in word else word for word in argv]
+            argv = [word.replace(f"={descriptor}", inherited) if "--result-fd" in word else word for word in argv]
         child = self._spawn(parent.host, argv, parent.environ if env is None else env)
         child.step = parent.step
         child.blocked = set(parent.blocked) if child.role == "controller" else set()

@@ -203,7 +203,7 @@ def test_busy_agent_neither_blocks_the_rank_nor_loses_packets(monkeypatch: pytes
 
 def test_exit_command_sets_the_exit_code() -> None:
     async def scenario(ranks: RankSocket, packets: Packets) -> None:
-        code = "from slurm_ft.train.progress import report; report(step=1)\nimport time; time.sleep(60)"
+        code = "from slurm_ft.train import report; report(step=1)\nimport time; time.sleep(60)"
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", code, env={**os.environ, "SLURM_FT_SOCKET": ranks.name, "RANK": "2"}
         )
@@ -215,7 +215,7 @@ def test_exit_command_sets_the_exit_code() -> None:
 
 
 def test_report_without_an_agent_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    code = "from slurm_ft.train.progress import report; report(step=1, loss=2.0); print('fine')"
+    code = "from slurm_ft.train import report; report(step=1, loss=2.0); print('fine')"
     for name in ("", "@no-such-agent"):
         out = subprocess.run(
             [sys.executable, "-c", code],
@@ -230,7 +230,7 @@ def test_report_without_an_agent_does_nothing(monkeypatch: pytest.MonkeyPatch) -
 def test_forked_worker_does_not_report() -> None:
     code = """if True:
         import os
-        from slurm_ft.train.progress import report
+        from slurm_ft.train import report
         report(step=1)
         if os.fork() == 0:
             report(step=99)

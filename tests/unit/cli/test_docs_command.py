@@ -39,15 +39,6 @@ def test_a_section_includes_its_subsections(arguments):
     assert call(*arguments).stdout == "## One `part`\n\n```sh\n# a comment\n```\n\n### Inner\n\ntext\n"
 
 
-def test_a_section_that_has_moved_to_another_page_is_found():
-    assert call("index", "last").stdout == "## Last\n\nend\n"
-
-
-def test_a_page_that_has_moved_is_found_with_any_of_its_former_sections():
-    assert call("glossary").stdout == call("glossary", "three-kinds-of-step").stdout == INDEX
-    assert call("glossary", "contents").stdout.startswith("## Contents")
-
-
 def test_the_last_section_ends_with_the_page():
     assert call("page", "last").stdout == "## Last\n\nend\n"
 

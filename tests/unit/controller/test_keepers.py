@@ -135,7 +135,7 @@ def test_keeper_module_is_preloaded_if_the_script_uses_it(tmp_path: Path) -> Non
     script = tmp_path / "train.py"
     script.write_text("import torch\nfrom slurm_ft.train import keep\n")
     assert "slurm_ft.train.kept" in modules_to_preload(("python", str(script)))
-    script.write_text("from slurm_ft.train import progress\n")
+    script.write_text("from slurm_ft.train import report\n")
     assert modules_to_preload(("python", str(script))) == ()
 
 

@@ -15,7 +15,6 @@ from click.testing import CliRunner
 import slurm_ft
 from slurm_ft import errors
 from slurm_ft.cli import COMMANDS, cli
-from slurm_ft.cli.docs import MOVED_PAGES, page_names
 from slurm_ft.core.events import Kind
 from slurm_ft.train import titan
 from tests.unit.docs.project_files import FILES, PAGES, ROOT
@@ -211,11 +210,6 @@ def test_all_tables_of_contents_have_every_page_in_one_order() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
     assert re.findall(r"docs/([\w-]+)\.md", readme) == listed
     assert re.findall(r"- ([\w-]+)\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8")) == listed
-
-
-def test_former_page_names_lead_to_pages():
-    assert set(MOVED_PAGES.values()) <= set(page_names())
-    assert not MOVED_PAGES.keys() & set(page_names())
 
 
 def test_the_readme_lists_every_example_program():

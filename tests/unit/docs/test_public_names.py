@@ -1,4 +1,4 @@
-"""The public names are documented, and names that were once documented keep existing."""
+"""The public names are documented."""
 
 from __future__ import annotations
 
@@ -66,11 +66,6 @@ def listed_names() -> dict[str, set[str]]:
     return documented_names("".join(path.read_text(encoding="utf-8") for path in ROOT.glob("docs/api-*.md")))
 
 
-def stable_names() -> dict[str, set[str]]:
-    lines = Path(__file__).with_name("stable_names.txt").read_text(encoding="utf-8").splitlines()
-    return {path: set(parts) for path, *parts in map(str.split, lines) if path != "#"}
-
-
 def test_every_export_is_in_the_reference() -> None:
     exports = {
         f"{package}.{name}"
@@ -79,16 +74,3 @@ def test_every_export_is_in_the_reference() -> None:
     }
     unlisted = {path for path in exports - listed_names().keys() if not api_page.find(ROOT, path).is_attribute}
     assert unlisted == {"mesh.Region"}
-
-
-def test_every_name_in_the_reference_is_recorded_as_stable() -> None:
-    stable = stable_names()
-    for path, parts in listed_names().items():
-        assert path in stable and parts <= stable[path], f"add {path} with {sorted(parts)} to stable_names.txt"
-
-
-def test_stable_names_keep_their_parameters_and_attributes() -> None:
-    for path, parts in stable_names().items():
-        item = api_page.find(ROOT, path)
-        parameters = () if item.is_module else item.parameters
-        assert parts <= {*item.all_members, *(f"{parameter.name}=" for parameter in parameters)}, path

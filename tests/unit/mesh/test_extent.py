@@ -146,7 +146,7 @@ def test_invalid_extent_is_rejected(labels: tuple[str, ...], sizes: tuple[int, .
 def test_a_point_is_a_mapping_of_its_coordinates() -> None:
     point = MESH.point(9)
     assert dict(point) == {"replica": 1, "host": 0, "gpu": 1} and len(point) == 3
-    assert (point.rank, point.size("gpu"), MESH.nelements) == (9, 8, 32)
+    assert (point.rank, point.size("gpu"), MESH.size) == (9, 8, 32)
     with pytest.raises(KeyError):
         point.size("node")
 

@@ -41,8 +41,8 @@ def run_events(start: float, job: str = "1") -> Iterator[Event]:
     yield Event(start + 2, Kind.STEP_EXITED, 1, {"step": 2, "code": 0, "what": "srun ended"})
 
 
-def incident(replica: int, failed: float, rung: str) -> Incident:
-    return Incident(replica, 1, failed, "it died", "SIGKILL", rank=0, rung=rung, outcome="healed")
+def incident(replica: int, failed: float, level: str) -> Incident:
+    return Incident(replica, 1, failed, "it died", "SIGKILL", rank=0, restart_level=level, outcome="healed")
 
 
 INCIDENTS = (incident(1, 0.9, "by step"), incident(0, 0.5, "in place"))

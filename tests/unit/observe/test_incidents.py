@@ -195,12 +195,6 @@ def test_oom_kill_has_its_own_cause() -> None:
     assert [incident.cause for incident in incidents(h.events)] == ["out of memory", "SIGKILL"]
 
 
-def test_released_attribute_names_still_work() -> None:
-    incident = Incident(0, 1, 10.0, "killed", "SIGKILL", source="disk")
-    incident.mark("committed", 12.0)
-    assert (incident.repaired_after, incident.state_words) == (2.0, "disk")
-
-
 def test_injected_abort_is_an_incident_until_the_next_commit():
     h = two_training().at(5.0, Kind.INJECTED, 1, id="x", rank=3, kind="comm-abort", error="")
     h.commit(6.0, 1, 2, committed=False, lost=1).commit(6.5, 1, 2).commit(8.0, 1, 3)

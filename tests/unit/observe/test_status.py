@@ -87,7 +87,7 @@ def test_the_state_of_a_run_is_one_word(change: dict[str, Any], alive: bool | No
 def test_format_and_noheader_choose_what_is_shown() -> None:
     rows = status.from_state(STATE).replicas
     assert status.table(rows, T0, ["REPLICA", "QUORUM"], header=False) == ["0 2", "1 -"]
-    assert status.table(rows, T0, ["TRAIN_STEP", "STEP"], header=False)[0] == "20 20"
+    assert status.table(rows, T0, ["TRAIN_STEP"], header=False)[0] == "20"
 
 
 def test_select_filters_replicas_and_rejects_unknown_ones() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 from itertools import count
 from pathlib import Path
 
@@ -21,7 +20,6 @@ from slurm_ft.settings import config
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain
-from slurm_ft.submit.job_main import SuperviseRun
 from slurm_ft.submit.job_request import JobRequest
 from slurm_ft.submit.slurm_job import submit
 from slurm_ft.util.files import read_json
@@ -59,11 +57,6 @@ def test_pickle_directory_is_private(tmp_path: Path, there: bool) -> None:
     assert submit(job) == SubmittedJob("7")
     assert job.folder.stat().st_mode & 0o777 == 0o700
     assert list(job.folder.glob("*.pkl"))
-
-
-def test_job_queued_by_an_earlier_release_still_unpickles():
-    queued = b"cslurm_ft.submit.slurm_job\nLookAfter\n)\x81(Vspec\n}Vrun_dir\nV/runs/x-%j\ndb."
-    assert pickle.loads(queued) == SuperviseRun({}, "/runs/x-%j")
 
 
 def test_runs_folder_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

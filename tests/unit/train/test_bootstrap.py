@@ -296,10 +296,10 @@ def test_torchfts_own_records_are_seen_and_not_printed(folder: Path) -> None:
 @pytest.mark.parametrize(
     "statement",
     [
-        "from slurm_ft.train.progress import report; report(step=3, loss=1.5)",
-        "from slurm_ft.train import progress; progress.report(step=3, loss=1.5)",
-        "import slurm_ft.train.progress; slurm_ft.train.progress.report(step=3, loss=1.5)",
-        "import slurm_ft.train.progress as p; p.report(step=3, loss=1.5)",
+        "from slurm_ft.train import report; report(step=3, loss=1.5)",
+        "from slurm_ft import train; train.report(step=3, loss=1.5)",
+        "import slurm_ft.train; slurm_ft.train.report(step=3, loss=1.5)",
+        "import slurm_ft.train as t; t.report(step=3, loss=1.5)",
     ],
 )
 def test_program_shares_the_ranks_channel(folder: Path, statement: str) -> None:
@@ -310,7 +310,7 @@ def test_program_shares_the_ranks_channel(folder: Path, statement: str) -> None:
 
 
 def test_a_report_may_leave_out_the_step(folder: Path) -> None:
-    packets, out = observed(folder, "from slurm_ft.train.progress import report; report(loss=1.5); report(tokens=8)")
+    packets, out = observed(folder, "from slurm_ft.train import report; report(loss=1.5); report(tokens=8)")
     assert out == ""
     assert [(packet["loss"], packet["tokens"]) for packet in packets[1:]] == [(1.5, None), (None, 8)]
 
@@ -353,7 +353,7 @@ def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
 
 def test_agents_slurm_ft_takes_precedence_over_an_installed_one(folder: Path) -> None:
     write(folder / "theirs" / "slurm_ft" / "__init__.py", "")
-    code = "import slurm_ft; from slurm_ft.train.progress import report; report(step=1); print(slurm_ft.__file__)"
+    code = "import slurm_ft; from slurm_ft.train import report; report(step=1); print(slurm_ft.__file__)"
     packets, out = observed(folder, code, "-S", "x.py", PYTHONPATH=f"{folder}/theirs")
     assert [packet["type"] for packet in packets] == ["hello", "progress"], out
     assert out == f"{slurm_ft.__file__}\n"

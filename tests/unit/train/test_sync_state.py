@@ -89,7 +89,7 @@ def test_the_state_needs_no_torch():
     [
         *((name, 7, {name: 7}) for name in ("heals", "syncs")),
         *((name, True, {name: True}) for name in ("committed", "link_failed", "catching_up")),
-        *((name, {"a"}, {"required_members": {"a"}}) for name in ("required_members", "not_without")),
+        ("required_members", {"a"}, {"required_members": {"a"}}),
         ("contributes", False, {"contributes": False}),
         ("warming_up", True, {"phase": SyncPhase.WARMING_UP}),
     ],

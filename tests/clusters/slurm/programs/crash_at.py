@@ -3,7 +3,7 @@
 import sys
 import time
 
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 last = int(sys.argv[1])
 for step in range(1, last + 1):

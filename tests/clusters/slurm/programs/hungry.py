@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 finish, eat = map(Path, sys.argv[1:3])
 eaten = []

@@ -11,7 +11,7 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.local_sgd import DiLoCo
 
 import slurm_ft.train
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 STEPS = int(sys.argv[1])
 

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 name = f"{os.environ['SLURM_FT_REPLICA']}-{os.environ['RANK']}"
 keeper = KeeperClient.connect(os.environ["SLURM_FT_KEEPER"], timeout=10)

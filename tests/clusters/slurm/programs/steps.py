@@ -3,7 +3,7 @@
 import sys
 import time
 
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 for step in range(1, int(sys.argv[1]) + 1):
     time.sleep(0.05)

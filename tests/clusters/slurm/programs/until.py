@@ -4,7 +4,7 @@ import sys
 import time
 from pathlib import Path
 
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 
 step = 0
 while not Path(sys.argv[1]).exists():

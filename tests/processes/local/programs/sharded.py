@@ -14,7 +14,7 @@ from slurm_ft.keeper.protocol import TRAINING
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.progress import report
+from slurm_ft.train import report
 from slurm_ft.train.runtime.keeper_request import request_keeper
 
 path = request_keeper()

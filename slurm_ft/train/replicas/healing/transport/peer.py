@@ -85,7 +85,6 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         into: A function that returns this rank's state. Tensors with matching path, shape and dtype are received in
             place.
         chunk_bytes: The size of the chunks that this rank sends.
-        way: The former name of `backend`.
         backend: How this rank receives tensors: `auto`, `tcp`, `fabric` or `fabric:PROVIDER`. Defaults to
             SLURM_FT_STATE_TRANSPORT.
 
@@ -120,11 +119,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         stall: float = STALL_SECONDS,
         into: Callable[[], Any] | None = None,
         chunk_bytes: int = CHUNK_BYTES,
-        way: str | None = None,
         *,
         backend: str | None = None,
     ) -> None:
-        self._backend = _choose_backend(backend or way)
+        self._backend = _choose_backend(backend)
         self._key = transport_key(os.environ) if key is None else key
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node = host

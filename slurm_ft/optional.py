@@ -50,7 +50,7 @@ SITE_TOOLS = Part(
     (
         "node_records", "training_check", "core.memory", "observe.nodes",
         "health.checks", "health.heals", "health.hosts", "health.node", "health.peers", "health.probe",
-        "health.runner", "health.site", "health.storage", "health.worker",
+        "health.runner", "health.site", "health.worker",
         "cli.check", "cli.check_training", "cli.memory_options", "cli.nodes",
     ),
 )  # fmt: skip

@@ -39,16 +39,14 @@ from slurm_ft.submit.batch_step import (
     job_warnings,
     wait_for_first_task,
 )
-from slurm_ft.submit.existing_run import mark_skipped
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.layout import with_recorded_layout
-from slurm_ft.submit.numbered_runs import folder_in_job
+from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.epilogue import handles_time_limit
-from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
-from slurm_ft.submit.scripts.script import Script, without_suffix
+from slurm_ft.submit.scripts.script import Script, fetch_job_script, submit_variables, without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import outlast_signal, time_limit_alarm
 from slurm_ft.util import lookup
@@ -136,7 +134,7 @@ def run_command(**options: Any) -> None:
     script = None
     if is_plain_job:
         script = fetch_job_script(os.environ)
-        os.environ.update(variables_for(script))
+        os.environ.update(submit_variables(script))
     given = _given_options(options)
     options |= given
     in_job = backend_of(options["cluster"]).uses_slurm

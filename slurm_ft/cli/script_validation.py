@@ -18,11 +18,11 @@ from slurm_ft.cli import run, validation
 from slurm_ft.cli.common import current_settings
 from slurm_ft.cli.script_options import (
     UNKNOWN_OPTIONS,
+    certain_nodes,
     commands_before,
     program_of_line,
     surroundings_of,
 )
-from slurm_ft.cli.script_size import certain_nodes
 from slurm_ft.controller.earlier_jobs import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import ReplicaSpec, RunSpec

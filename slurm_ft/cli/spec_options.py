@@ -15,7 +15,6 @@ from slurm_ft import env
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli import common
 from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP
-from slurm_ft.cli.timeout_option import TIMEOUT, given_timeouts
 from slurm_ft.core.preset import Preset
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
@@ -28,16 +27,18 @@ from slurm_ft.core.spec import (
     ReplicaSpec,
     RunSpec,
 )
-from slurm_ft.core.timeout_settings import SETTINGS
+from slurm_ft.core.timeout_settings import SETTINGS, parse_timeout
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError
 from slurm_ft.node.rank_command import detect_launcher, is_python, program_index, split_program_flag
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_named_timeouts, with_settings
-from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
+from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION, Quantity
 from slurm_ft.settings.presets import find_preset
 from slurm_ft.submit.scripts.launch_hint import main_program
 
+TIMEOUT = Quantity("timeout", lambda text: "{}={}".format(*parse_timeout(text)))
+"""Validates `--timeout NAME=DURATION` and keeps it a string, which `submit SCRIPT` passes on to the job."""
 _DEFAULTS = Policy()
 
 spec_options = common.options(
@@ -261,6 +262,12 @@ def _replica_spec(options: Mapping[str, Any], ranks_per_node: int, preset: Prese
         rehearse=options["rehearse"],
         jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
     )
+
+
+def given_timeouts(options: Mapping[str, Any]) -> dict[str, float]:
+    """Returns seconds by name, from options such as `--hang-after` and from `--timeout`, which overrides them."""
+    named = {name: options[item.field] for name, item in SETTINGS.items() if options.get(item.field) is not None}
+    return named | dict(map(parse_timeout, options["timeouts"]))
 
 
 def _policy(options: Mapping[str, Any]) -> Policy:

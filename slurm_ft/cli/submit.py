@@ -16,9 +16,8 @@ import click
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
-from slurm_ft.cli.gpu_masks import gpus_left
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
-from slurm_ft.cli.launch_options import apply_launch_options
+from slurm_ft.cli.launch_options import apply_launch_options, gpus_left
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import make_spec, parse_env_options, spec_options
 from slurm_ft.cli.submit_follow import follow_run
@@ -33,9 +32,8 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit import arrays, local_run
-from slurm_ft.submit.batch_script import script_for
 from slurm_ft.submit.chain import submit_chain
-from slurm_ft.submit.job_request import JobRequest, check_allowed, options_of, prepare
+from slurm_ft.submit.job_request import JobRequest, check_allowed, options_of, prepare, script_for
 from slurm_ft.submit.job_settings import job_settings, parse_arguments
 from slurm_ft.submit.placement import local_placement
 from slurm_ft.submit.program_checks import check_before_queue, check_dashes, check_here, check_image

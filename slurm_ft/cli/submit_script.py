@@ -14,15 +14,16 @@ from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import current_settings, is_explicit, warn
 from slurm_ft.cli.script_options import (
+    SIZE_OPTIONS,
     UNKNOWN_OPTIONS,
     is_computed,
+    needed_nodes,
     parse_run_line,
+    scaled_totals,
     surroundings_of,
 )
-from slurm_ft.cli.script_size import SIZE_OPTIONS, needed_nodes, scaled_totals
 from slurm_ft.cli.script_validation import check_first_run, check_resume, check_titan_command
-from slurm_ft.cli.spec_options import folder_name
-from slurm_ft.cli.timeout_option import given_timeouts
+from slurm_ft.cli.spec_options import folder_name, given_timeouts
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.errors import UsageError

@@ -11,8 +11,7 @@ import click
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import warn
-from slurm_ft.cli.gpu_masks import apply_gpu_masks
-from slurm_ft.cli.launch_options import apply_launch_options
+from slurm_ft.cli.launch_options import apply_gpu_masks, apply_launch_options
 from slurm_ft.cli.spec_options import make_spec, preset_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError

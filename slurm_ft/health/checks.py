@@ -13,6 +13,7 @@ from functools import partial
 from slurm_ft.health.network import interface_faults, plugin_faults, port_faults
 from slurm_ft.health.node import (
     NodeRequirements,
+    folder_faults,
     gpu_faults,
     limit_faults,
     memory_faults,
@@ -22,7 +23,6 @@ from slurm_ft.health.node import (
     workload_faults,
 )
 from slurm_ft.health.runner import Check
-from slurm_ft.health.storage import folder_faults
 
 AREAS = ("node", "network", "storage")
 COLLECTIVES = "collectives"

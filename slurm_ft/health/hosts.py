@@ -19,12 +19,11 @@ from slurm_ft.health.checks import COLLECTIVES
 from slurm_ft.health.heals.report import HealReport
 from slurm_ft.health.heals.timing import time_heals
 from slurm_ft.health.isolation import find_faults
-from slurm_ft.health.node import NodeRequirements
+from slurm_ft.health.node import NodeRequirements, folder_faults
 from slurm_ft.health.pairs import PairTester
 from slurm_ft.health.peers import clock_faults
 from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
-from slurm_ft.health.storage import folder_faults
 from slurm_ft.health.worker import decode_responses
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus, release_holder

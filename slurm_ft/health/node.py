@@ -1,4 +1,4 @@
-"""Checks a node's GPUs, memory, resource limits and leftovers from earlier programs."""
+"""Checks a node's GPUs, memory, resource limits, folders and leftovers from earlier programs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.health.network import has_rdma
 from slurm_ft.node import gpus
 from slurm_ft.util import procfs
+from slurm_ft.util.capacity import nearest_existing
 
 GIB = 1 << 30
 MIB = 1 << 20
@@ -29,6 +30,8 @@ CAP_IPC_LOCK = 14
 """The capability that lifts the limit on locked memory. Pods use it, because they cannot set that limit."""
 MIN_OPEN_FILES = 4096
 """Lowest acceptable limit on open files. A rank needs one per peer and channel, data loader worker and data shard."""
+MIN_FREE_BYTES = GIB
+MIN_FREE_INODES = 1000
 
 
 @dataclass(frozen=True)
@@ -140,6 +143,31 @@ def limits_too_low(memlock: int, files: int, rdma: bool) -> list[str]:
         )
     if files != resource.RLIM_INFINITY and files < MIN_OPEN_FILES:
         faults.append(f"only {files} files may be open at once (ulimit -Hn), but {MIN_OPEN_FILES} are needed")
+    return faults
+
+
+def folder_faults(folder: str, label: str) -> list[str]:
+    """Reports a directory that is not writable or is low on space or inodes. An exceeded quota shows up as a failed
+    write. `label` names the directory in messages."""
+    path = nearest_existing(Path(folder))
+    test_file = path / f".slurm-ft-check-{os.uname().nodename}-{os.getpid()}"
+    try:
+        test_file.write_bytes(os.urandom(4096))
+        with open(test_file, "rb") as file:
+            os.fsync(file.fileno())
+        usage = os.statvfs(path)
+    except OSError as error:
+        return [f"the {label} folder {folder} cannot be written: {error.strerror}"]
+    finally:
+        with contextlib.suppress(OSError):
+            test_file.unlink()
+    faults = []
+    if (free := usage.f_bavail * usage.f_frsize) < MIN_FREE_BYTES:
+        faults.append(
+            f"the {label} folder {folder} has {free / MIB:.0f} MiB free, but needs {MIN_FREE_BYTES / MIB:.0f} MiB"
+        )
+    if usage.f_files and usage.f_favail < MIN_FREE_INODES:
+        faults.append(f"the {label} folder {folder} has {usage.f_favail} free inodes, but needs {MIN_FREE_INODES}")
     return faults
 
 

@@ -20,7 +20,7 @@ from slurm_ft.mesh.lifetime.own_job import OwnJob
 from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.run_folder.job_record import incarnation
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.submit.batch_script import JOB_ENTRY
+from slurm_ft.submit.job_request import JOB_ENTRY
 from slurm_ft.submit.submitit_results import write_missing_result
 from slurm_ft.util import lookup
 

@@ -6,6 +6,7 @@ at run time.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import re
@@ -15,13 +16,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft.native.errors import NativeError, Status, Unavailable, error_of
-from slurm_ft.native.wheels import load_collectives
 from slurm_ft.util.installation import native_build_hint
+from slurm_ft.util.own_python import user_path
 
 ABI = 1
 PLATFORMS = ("rocm", "cuda", "host")
 DIRECTORY_VARIABLE = "SLURM_FT_NATIVE_LIB"
 PLATFORM_VARIABLE = "GPU_PLATFORM"
+WHEEL_PATTERNS = {
+    "cuda": ("nvidia/*/lib/libnccl.so.2", "torch/lib/libnccl.so*"),
+    "rocm": ("torch/lib/librccl.so*", "_rocm_sdk_*/lib/librccl.so*"),
+}
+SONAMES = {"cuda": "libnccl.so.2", "rocm": "librccl.so.1"}
 
 _int = ctypes.c_int
 _u32 = ctypes.c_uint32
@@ -172,7 +178,7 @@ class Library:
         Raises:
             NativeError: The driver is missing, too old or fails to initialize.
         """
-        load_collectives(self.platform)  # first, or a later `import torch` would add its copies to the system's
+        _load_collectives(self.platform)  # first, or a later `import torch` would add its copies to the system's
         self.call("sft_open")
 
     @property
@@ -268,3 +274,21 @@ def _open(platform: str, paths: Mapping[str, Path]) -> Library:
         _loaded[path] = Library(path)
     _loaded[path].open()
     return _loaded[path]
+
+
+def _load_collectives(platform: str) -> None:
+    """Loads the NCCL or RCCL that pip installs with torch, unless the process has a copy already.
+
+    That library is not on the loader's path. RCCL brings the HIP runtime that it links to.
+    """
+    if platform not in SONAMES:
+        return
+    with contextlib.suppress(OSError):
+        ctypes.CDLL(SONAMES[platform], os.RTLD_NOLOAD)
+        return
+    for directory in user_path():
+        for pattern in WHEEL_PATTERNS[platform]:
+            for path in sorted(Path(directory).glob(pattern)):
+                with contextlib.suppress(OSError):
+                    ctypes.CDLL(str(path))
+                    return

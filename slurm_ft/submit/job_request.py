@@ -1,19 +1,30 @@
-"""Describes the job of a run: its sbatch options, its setup lines and its folders. Nothing here contacts Slurm."""
+"""Describes the job of a run, and renders its batch script from `sbatch_templates/submit.sbatch.j2`.
+
+Nothing here contacts Slurm. A submission and `--dry-run` use the same code, so the latter shows exactly what is
+submitted.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from importlib.resources import files
 from pathlib import Path
 
+from slurm_ft import __version__
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.requeue_settings import refuse_expedite
-from slurm_ft.submit.job_settings import job_settings, parse_arguments
+from slurm_ft.submit.job_settings import job_settings, network_lines, parse_arguments
 from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.time_limit import warning_seconds
+from slurm_ft.util.own_python import own_python
+
+JOB_ENTRY = "slurm_ft.submit.job_entry"
 
 
 @dataclass(frozen=True)
@@ -112,3 +123,32 @@ def quote_directive(value: str) -> str:
 def options_of(request: JobRequest) -> dict[str, str]:
     """Returns the values of the request's sbatch options, by their long names."""
     return sbatch_lines.parse_options(arg for option in request.options for arg in option.split())
+
+
+def script_for(request: JobRequest, module: str = JOB_ENTRY) -> str:
+    """Returns the job's sbatch script. Its last command runs `module`, which unpickles and calls the job's function."""
+    return render_script(request, shlex.join([*own_python(), "-u", "-m", module, str(request.folder)]))
+
+
+def render_script(request: JobRequest, command: str) -> str:
+    """Returns the sbatch script that runs `command`."""
+    import jinja2  # slow, and local runs do not need it
+
+    environment = jinja2.Environment(
+        undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
+    )
+    environment.filters.update(directive=quote_directive, oneline=lambda value: " ".join(value.split()))
+    template = files("slurm_ft").joinpath("sbatch_templates/submit.sbatch.j2").read_text(encoding="utf-8")
+    return environment.from_string(template).render(
+        version=__version__,
+        name=request.spec.name,
+        nodes=request.spec.hosts,
+        options=request.options,
+        setup=request.setup,
+        network=network_lines(request.network),
+        folder=str(request.folder),
+        run_dir=request.run_dir,
+        warning_seconds=warning_seconds(request.spec.policy),
+        chain=request.chain,
+        command=command,
+    )

@@ -15,16 +15,112 @@ Where the text does not settle it:
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 from collections.abc import Callable
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from slurm_ft.controller.spec_changes import program_of
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_DONE
+from slurm_ft.errors import EXIT_DONE, RunFolderError, TryAgain
+from slurm_ft.head.requeue import FINISHED
+from slurm_ft.launch.base import Session
+from slurm_ft.observe.ledger import Ledger, ledger_of
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.existing_run import ExistingRun
+from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.stages import OWN_FOLDERS, ambiguity, stable_words
 from slurm_ft.util import lookup
+from slurm_ft.util.files import read_json, write_json
+
+EXIT_CTRL_C = 128 + signal.SIGINT
+
+
+class _ExistingRun:
+    """An existing run, as the job `job_id` sees it."""
+
+    def __init__(self, paths: RunPaths, job_id: str) -> None:
+        self.paths = paths
+        self.spec = RunSpec.from_json(read_json(paths.spec))
+        self._job_id = job_id
+        self._has_run_in_job = Session.read(paths).job_id == job_id
+        self._skip: dict[str, Any] = {}
+        with contextlib.suppress(RunFolderError):
+            self._skip = read_json(paths.skipped)
+
+    @cached_property
+    def _ledger(self) -> Ledger:
+        return ledger_of(self.paths)
+
+    @property
+    def code(self) -> int | None:
+        """The exit code with which the run has ended, if it has."""
+        logged = self._ledger.state.ended
+        if logged is not None:
+            return logged
+        last_job = str(self._ledger.run_info.get("job_id", ""))
+        return outcome.unlogged_exit_code(self.paths, last_job)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether it has no work left for a later job."""
+        return self.code in FINISHED
+
+    @property
+    def is_of_job(self) -> bool:
+        """Whether this job has run or skipped it, before or after a requeue."""
+        return self._has_run_in_job or self._skip.get("job_id") == self._job_id
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether an earlier command has had it since the script last started."""
+        if self._skip == _skip_record(self._job_id):
+            return True
+        return self._has_run_in_job and self._ledger.run_info.get("restart", 0) == _requeues()
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether this job ran it until a requeue or Ctrl-C."""
+        if not self._has_run_in_job:
+            return False
+        if self.code == EXIT_CTRL_C:
+            return True
+        return not self.is_reached and not self.is_finished
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether the user has ended it, with `stop` or Ctrl-C."""
+        return self._ledger.state.stop_reason is Reason.USER_STOP or self.code == EXIT_CTRL_C
+
+    def is_same(self, spec: RunSpec) -> bool:
+        """Returns whether `spec` is this run's command, with the same options."""
+        return self.spec == with_recorded_layout(spec, self.paths)
+
+    def check_not_requeueing(self) -> None:
+        """Raises TryAgain if this job is being requeued to continue the run."""
+        with contextlib.suppress(RunFolderError, KeyError):
+            if read_json(self.paths.again)["job_id"] == self._job_id:
+                raise TryAgain(
+                    f"job {self._job_id} is being requeued for run {self.paths.root.name}",
+                    "this run starts after that one finishes",
+                )
+
+
+def mark_skipped(paths: RunPaths, job_id: str) -> None:
+    """Records that the job has found this run ended, so that the next run of its script takes the next folder."""
+    with contextlib.suppress(OSError, RunFolderError):
+        write_json(paths.skipped, _skip_record(job_id))
+
+
+def _skip_record(job_id: str) -> dict[str, Any]:
+    return {"job_id": job_id, "restart": _requeues()}
+
+
+def _requeues() -> int:
+    return int(os.environ.get("SLURM_RESTART_COUNT") or 0)
 
 
 class FolderChoice(NamedTuple):
@@ -60,21 +156,21 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str, is_named: bool = False)
     return FolderChoice(new)
 
 
-def _existing_runs(root: str, job_id: str) -> list[ExistingRun]:
+def _existing_runs(root: str, job_id: str) -> list[_ExistingRun]:
     """Returns the runs in `root`, `root.2` and so on, up to the first folder in which none has started."""
-    runs: list[ExistingRun] = []
+    runs: list[_ExistingRun] = []
     while True:
         paths = _numbered(root, len(runs) + 1)
         if not lookup.exists(paths.session):
             return runs
-        runs.append(ExistingRun(paths, job_id))
+        runs.append(_ExistingRun(paths, job_id))
 
 
 def _numbered(root: str, number: int) -> RunPaths:
     return RunPaths(root if number == 1 else f"{root}.{number}")
 
 
-def _is_unexplained_repeat(run: ExistingRun, is_named: bool) -> bool:
+def _is_unexplained_repeat(run: _ExistingRun, is_named: bool) -> bool:
     """Returns whether the script comes to a run a second time, other than to resume one that the user has stopped."""
     if not run.is_reached:
         return False
@@ -82,14 +178,14 @@ def _is_unexplained_repeat(run: ExistingRun, is_named: bool) -> bool:
     return not resumes_stopped_run
 
 
-def _continue(run: ExistingRun, may_be_another: bool) -> FolderChoice:
+def _continue(run: _ExistingRun, may_be_another: bool) -> FolderChoice:
     if not may_be_another:
         return FolderChoice(run.paths)
     warning = f"this command continues the run in {run.paths.root}; if that is another training, {OWN_FOLDERS}"
     return FolderChoice(run.paths, warning)
 
 
-def _check_not_requeueing(runs: list[ExistingRun], passed: list[ExistingRun]) -> None:
+def _check_not_requeueing(runs: list[_ExistingRun], passed: list[_ExistingRun]) -> None:
     """Raises TryAgain if the job is being requeued for an earlier command's run. `passed` precede the chosen folder."""
     for run in runs:
         is_of_earlier_command = run.is_reached or (run in passed and run.is_of_job)
@@ -97,7 +193,7 @@ def _check_not_requeueing(runs: list[ExistingRun], passed: list[ExistingRun]) ->
             run.check_not_requeueing()
 
 
-def _run_of_same_command(runs: list[ExistingRun], spec: RunSpec, is_named: bool) -> ExistingRun | None:
+def _run_of_same_command(runs: list[_ExistingRun], spec: RunSpec, is_named: bool) -> _ExistingRun | None:
     """Returns the run of this very command, if any. Raises RunFolderError if several fit and one is unfinished."""
     identical = [run for run in runs if run.is_same(spec)]
     if is_named and identical:
@@ -116,7 +212,7 @@ def _run_of_same_command(runs: list[ExistingRun], spec: RunSpec, is_named: bool)
     return matches[0]
 
 
-def _same_except_for_dates(ahead: list[ExistingRun], spec: RunSpec) -> list[ExistingRun]:
+def _same_except_for_dates(ahead: list[_ExistingRun], spec: RunSpec) -> list[_ExistingRun]:
     """Returns the runs whose command differs only in what may change in a later job, such as a date.
 
     With no work left, such an argument is rather the next value of a sweep.
@@ -131,7 +227,7 @@ def _words(spec: RunSpec) -> list[str]:
     return stable_words(spec, *variables)
 
 
-def _run_of_changed_command(runs: list[ExistingRun], spec: RunSpec) -> ExistingRun | None:
+def _run_of_changed_command(runs: list[_ExistingRun], spec: RunSpec) -> _ExistingRun | None:
     """Returns the run that a changed command resumes, if any. `open_run` checks that they are compatible."""
     interrupted = _interrupted_run_of_program(runs, spec)
     if interrupted is not None:
@@ -140,7 +236,7 @@ def _run_of_changed_command(runs: list[ExistingRun], spec: RunSpec) -> ExistingR
     return untouched[0] if untouched else None
 
 
-def _interrupted_run_of_program(runs: list[ExistingRun], spec: RunSpec) -> ExistingRun | None:
+def _interrupted_run_of_program(runs: list[_ExistingRun], spec: RunSpec) -> _ExistingRun | None:
     """Returns the run in which this job was interrupted with the same program, if any.
 
     Raises RunFolderError if the script may still come to several of this job's runs of that program.
@@ -155,12 +251,12 @@ def _interrupted_run_of_program(runs: list[ExistingRun], spec: RunSpec) -> Exist
     return None
 
 
-def _runs_ahead(runs: list[ExistingRun]) -> list[ExistingRun]:
+def _runs_ahead(runs: list[_ExistingRun]) -> list[_ExistingRun]:
     """Returns the runs that the script may still come to.
 
     It has passed those up to the last that it has reached, but not one that a requeue has interrupted.
     """
-    ahead: list[ExistingRun] = []
+    ahead: list[_ExistingRun] = []
     has_interrupted_run = False
     for run in runs:
         if not run.is_reached:
@@ -171,7 +267,7 @@ def _runs_ahead(runs: list[ExistingRun]) -> list[ExistingRun]:
     return ahead
 
 
-def _after_last(runs: list[ExistingRun], condition: Callable[[ExistingRun], bool]) -> list[ExistingRun]:
+def _after_last(runs: list[_ExistingRun], condition: Callable[[_ExistingRun], bool]) -> list[_ExistingRun]:
     """Returns the runs that follow the last one which meets the condition, or all if none does."""
     start = 0
     for index, run in enumerate(runs):

@@ -10,7 +10,6 @@ import click
 
 from slurm_ft.errors import LaunchError, SlurmFTError, TryAgain, UsageError
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
-from slurm_ft.slurm.sbatch_output import read_submission, submission_candidates
 
 ERROR_PREFIXES = re.compile(r"sbatch: (?:error|fatal):|allocation failure:|Batch job submission failed:")
 
@@ -33,13 +32,36 @@ def strip_error_prefixes(stderr: str) -> str:
     return " ".join(ERROR_PREFIXES.sub("", stderr).split())
 
 
+def _submission_candidates(text: str) -> list[SubmittedJob]:
+    """Returns the jobs that sbatch's output may name, in order. A site's wrapper can print other numbers too."""
+    for pattern in (r"Submitted batch job ([0-9]+)(?: on cluster (\S+))?", r"([0-9]+)(?:;(\S+))?"):
+        matches = (re.fullmatch(pattern, line.strip()) for line in text.splitlines())
+        jobs = [SubmittedJob(match[1], match[2] or "") for match in matches if match]
+        if jobs:
+            return list(dict.fromkeys(jobs))
+    return []
+
+
+def read_submission(text: str) -> SubmittedJob:
+    """Parses sbatch's output: `812345`, `812345;cluster` or `Submitted batch job 812345`, ignoring other lines.
+
+    Raises LaunchError if it contains no job ID.
+    """
+    if candidates := _submission_candidates(text):
+        return candidates[0]
+    raise LaunchError(
+        f"sbatch printed no job ID; its output was {text.strip()!r}.",
+        "check `squeue --me` before you submit again",
+    )
+
+
 def submitted_job(output: str, name: str) -> SubmittedJob:
     """Returns the job that sbatch's `output` names. Raises LaunchError if it cannot be identified.
 
     A site's sbatch wrapper may print other numbers, in which case Slurm is asked which of them is the job. It may also
     hide the job ID. The fallback is then the user's newest job called `name`.
     """
-    candidates = submission_candidates(output)
+    candidates = _submission_candidates(output)
     job = _identify(candidates, name) if len(candidates) > 1 else None
     if job is not None:
         return job

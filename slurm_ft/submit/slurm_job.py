@@ -2,8 +2,7 @@
 
 submitit pickles `SuperviseRun`, submits the batch script, and calls the pickled object in the batch step.
 
-    job_request.py      describes the job
-    batch_script.py     renders its script
+    job_request.py      describes the job, and renders its script
     submitted_run.py    prepares the run folder, and records the job in it
 """
 
@@ -23,11 +22,10 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit import arrays
 from slurm_ft.submit.avoidance import exclude_options
-from slurm_ft.submit.batch_script import JOB_ENTRY, render, script_for
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
-from slurm_ft.submit.job_request import JobRequest, options_of
+from slurm_ft.submit.job_request import JOB_ENTRY, JobRequest, options_of, render_script, script_for
 from slurm_ft.submit.sbatch import (
     is_unreachable,
     rejection_error,
@@ -156,7 +154,7 @@ def preflight(request: JobRequest) -> str | None:
 
     An error does not mean that the job will be rejected: it may be able to wait in the queue until a maintenance ends.
     """
-    script = render(request, "true")
+    script = render_script(request, "true")
     preflight_error = rejection_reason(run_sbatch(["sbatch", "--test-only"], script))
     if preflight_error is not None and is_unreachable(preflight_error):
         raise rejection_error(preflight_error, preflight_error, "")

@@ -37,7 +37,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, SlurmClient, Unreachable
 from slurm_ft.submit.job_log import append_to_job_log, continue_job_log
 from slurm_ft.submit.scripts import run_line, shell
-from slurm_ft.submit.scripts.job_script import fetch_job_script
+from slurm_ft.submit.scripts.script import fetch_job_script
 from slurm_ft.submit.time_limit import NO_ALARM, failover_alarm
 from slurm_ft.util.files import read_json
 from slurm_ft.util.processes import redirect_output

@@ -1,4 +1,4 @@
-"""The process behind tee.py: `python -m slurm_ft.submitit_plugin.log_copier SOCKET PIPE:FILE...`.
+"""The process behind task.py's `Tee`: `python -m slurm_ft.submitit_plugin.log_copier SOCKET PIPE:FILE...`.
 
 It copies each pipe to its file, and to stdout, which is the rank's log. It exits when the pipes have ended.
 """

@@ -3,6 +3,12 @@
 submitit calls that method only on its signal, and only in task 0. Here one task also calls it when its replica is about
 to be stopped, as the last part of a just-in-time checkpoint. So the agents wait for it, and enforce the deadline.
 A task that has raised does not call it, because its state may be the cause, unless it has only lost a peer.
+
+The tasks and attempts of a job agree on what a retry runs through files in `submitit_files.retry_folder`:
+
+    <requeues>-<attempt>.started    the attempt has run the function
+    <attempt>.claimed               no further task may call the method: one does, or one has finished
+    <attempt>.pkl                   what the method has returned
 """
 
 from __future__ import annotations
@@ -13,6 +19,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -23,14 +30,14 @@ from submitit.core.utils import DelayedSubmission
 from submitit.helpers import Checkpointable
 
 from slurm_ft import env
+from slurm_ft.core import known_errors
 from slurm_ft.submitit_plugin import replaced_files
-from slurm_ft.submitit_plugin.function_watch import FunctionWatch
-from slurm_ft.submitit_plugin.retry_files import RetryFiles
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import trigger
 from slurm_ft.train.runtime import progress, restoring
 from slurm_ft.train.runtime.guards import checkpoint_guard
 from slurm_ft.train.runtime.stopping import nccl_errors
+from slurm_ft.util import lookup, private
 
 INTERRUPT = signal.SIGRTMIN + 7
 """Makes the main thread call the method, so that the function does not change its state meanwhile."""
@@ -78,7 +85,103 @@ class _CallOnce:
         self._done.wait(INTERRUPT_TIMEOUT)
 
 
-def _claim_turn(files: RetryFiles, function: FunctionWatch, delay: float) -> bool:
+class _FunctionWatch:
+    """The state of the submitted function in one task. Any thread may read it: each of the two flags is only ever set.
+
+    | Ended by itself | Lost a peer | The function                    | `may_checkpoint` | `is_working` |
+    | --------------- | ----------- | ------------------------------- | ---------------- | ------------ |
+    | no              | no          | runs                            | yes              | yes          |
+    | no              | yes         | is blocked, or has raised that  | yes              | no           |
+    | yes             | either      | has returned, or failed         | no               | no           |
+    """
+
+    def __init__(self) -> None:
+        self._has_ended = False  # the function has returned, or raised an error of its own
+        self._has_lost_peer = False
+
+    @property
+    def has_lost_peer(self) -> bool:
+        return self._has_lost_peer
+
+    @property
+    def may_checkpoint(self) -> bool:
+        """Whether the function's state is unfinished, and not the cause of a failure."""
+        return not self._has_ended
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the function would go on using its state."""
+        return not self._has_ended and not self._has_lost_peer
+
+    def wrap(self, submission: DelayedSubmission, on_return: Callable[[], object]) -> None:
+        """Wraps the submitted function, to learn how it ends."""
+        run_function = submission.result
+
+        def run() -> Any:
+            try:
+                result = run_function()
+            except BaseException as error:
+                if _follows_lost_peer(error):
+                    self.on_lost_peer()
+                else:
+                    self._has_ended = True
+                raise
+            self._has_ended = True
+            on_return()
+            return result
+
+        submission.result = run
+
+    def on_lost_peer(self) -> None:
+        """Records the loss of a peer, and prepares for the stop that follows. Any thread may call it."""
+        self._has_lost_peer = True
+        trigger.prepare_for_stop()
+
+
+def _follows_lost_peer(error: BaseException) -> bool:
+    """Returns whether an exception was caused by a lost peer.
+
+    The first error of its chain decides: the function may wrap it, or run into a collective while it cleans up.
+    """
+    while error.__context__ is not None:
+        error = error.__context__
+    return known_errors.LOST_CONTACT.search("".join(traceback.format_exception_only(error))) is not None
+
+
+class _RetryFiles:
+    """The retry folder, as one attempt uses it."""
+
+    def __init__(self, folder: Path, attempt: int) -> None:
+        self._folder = folder
+        self._attempt = attempt
+        self._claim_file = folder / f"{attempt}.claimed"
+        self.result_file = folder / f"{attempt}.pkl"
+
+    def record_start(self) -> bool:
+        """Records this attempt. Returns whether the job's previous one has ended without a result of the method."""
+        requeues = os.environ.get("SLURM_RESTART_COUNT", "0")
+        private.make_folder(self._folder)
+        started = [int(file.stem.partition("-")[2]) for file in lookup.glob(self._folder, f"{requeues}-*.started")]
+        (self._folder / f"{requeues}-{self._attempt}.started").touch()
+        earlier = [attempt for attempt in started if attempt < self._attempt]
+        return bool(earlier) and not lookup.exists(self._folder / f"{max(earlier)}.pkl")
+
+    def is_claimed(self) -> bool:
+        return lookup.exists(self._claim_file)
+
+    def try_claim(self) -> bool:
+        """Takes the right to call the method. Returns False if another task has it."""
+        try:
+            self._claim_file.touch(exist_ok=False)
+        except OSError:
+            return False
+        return True
+
+    def stored_results(self) -> list[Path]:
+        return list(lookup.glob(self._folder, "*.pkl"))
+
+
+def _claim_turn(files: _RetryFiles, function: _FunctionWatch, delay: float) -> bool:
     """Waits, and tries to become the one task that calls the method. Two might write the same checkpoint."""
     deadline = time.monotonic() + delay
     while time.monotonic() < deadline and function.may_checkpoint and not files.is_claimed():
@@ -91,12 +194,12 @@ class Retry:
 
     def __init__(self, submission: DelayedSubmission, folder: Path) -> None:
         self._submission = submission
-        self._files = RetryFiles(folder, attempt=int(os.environ[env.ATTEMPT]))
+        self._files = _RetryFiles(folder, attempt=int(os.environ[env.ATTEMPT]))
         self._run = os.environ[env.RUN]
         self._replica = os.environ.get(env.REPLICA, "0")
         self._rank = int(os.environ["RANK"])
         self._is_alone = os.environ["WORLD_SIZE"] == "1"
-        self._function = FunctionWatch()
+        self._function = _FunctionWatch()
         self._call = _CallOnce(self._store_or_warn)
 
     def install(self) -> None:

@@ -1,6 +1,6 @@
 """One rank of a timed heal: `python -m slurm_ft.health.heals.rank cpu|cuda`. Those of the first node are the donors.
 
-Each line of the standard input calls a method of `Rank`, and gets one line in response (see step.py).
+Each line of the standard input calls a method of `Rank`, and gets one line in response (see timing.py).
 """
 
 from __future__ import annotations

@@ -13,17 +13,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import random
+import re
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from slurm_ft import env
 from slurm_ft.health.heals.report import HealReport, Timing
-from slurm_ft.health.heals.step import HealJobStep, StepFailed
 from slurm_ft.health.isolation import Pair
-from slurm_ft.health.pairs import pair_argv
+from slurm_ft.health.pairs import end_step, pair_argv, parse_message
 from slurm_ft.health.software import python_on_path
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import step_environment
@@ -40,6 +41,8 @@ ROUND_SECONDS = 1.0
 """The state grows until its transfer takes about this long, so that a slow link takes no longer than a fast one."""
 ROUNDS = 3
 FIND_PACKAGES = "import importlib.util, sys; sys.exit(not all(map(importlib.util.find_spec, ['torch', 'torchft'])))"
+TASK_ENDED = re.compile(r"srun: error: \S+: tasks? \d")
+EXCEPTION = re.compile(r"[\w.]+Error: ")
 
 
 def time_heals(allocation: JobAllocation, pair: Pair, environ: Mapping[str, str], timeout: float) -> HealReport:
@@ -61,6 +64,68 @@ def _has_torchft(python: str) -> bool:
     return False
 
 
+class _StepFailed(Exception):
+    """A rank has reported an error, crashed or hung."""
+
+
+class HealJobStep:
+    """A job step with `ranks` ranks (rank.py) on each of two nodes.
+
+    They are commanded through srun's standard input, which also keeps the key private.
+    """
+
+    def __init__(self, argv: Sequence[str], environ: Mapping[str, str], ranks: int) -> None:
+        self.ranks = ranks
+        self._argv = argv
+        self._environ = {**environ, "LOCAL_WORLD_SIZE": str(ranks)}
+        self._client: asyncio.subprocess.Process | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._client is not None
+
+    async def start(self) -> None:
+        try:
+            self._client = await asyncio.create_subprocess_exec(
+                *self._argv,
+                env=self._environ,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+            )
+        except OSError as error:
+            raise _StepFailed(f"cannot start srun: {error.strerror}") from None
+
+    async def call(self, method: str, **arguments: Any) -> list[dict[str, Any]]:
+        """Calls a method of all ranks. Returns the responses of the donors, and then those of the receivers."""
+        assert self._client and self._client.stdin and self._client.stdout
+        self._client.stdin.write(json.dumps([method, arguments]).encode() + b"\n")
+        responses = []
+        exception = ""
+        text = ""
+        async for line in self._client.stdout:
+            response = parse_message(line)
+            if "error" in response:
+                raise _StepFailed(f"{response['error']} (on {response['host']})")
+            if response:
+                responses.append(response)
+                if len(responses) == 2 * self.ranks:
+                    return sorted(responses, key=lambda item: item["task"])
+                continue
+            text = line.decode(errors="replace").strip()
+            if EXCEPTION.match(text):
+                exception = text
+            if TASK_ENDED.match(text):
+                break
+        raise _StepFailed(exception or text or "the job step has ended without a result")
+
+    async def end(self, has_finished: bool) -> None:
+        if self._client and self._client.stdin:
+            self._client.stdin.close()
+            await end_step(self._client, has_finished)
+        self._client = None
+
+
 class Timer:
     def __init__(self, step: HealJobStep, timeout: float) -> None:
         self._step = step
@@ -76,7 +141,7 @@ class Timer:
                 await self._try(timing, default.cards)
             await self._step.end(has_finished=True)
             return HealReport(donor["host"], receiver["host"], self._step.ranks, receiver["device"], timings)
-        except StepFailed as error:
+        except _StepFailed as error:
             return HealReport(problem=str(error))
         finally:
             await self._step.end(has_finished=False)
@@ -86,7 +151,7 @@ class Timer:
         try:
             ranks = await wait_for(self._step.call("describe"), START_TIMEOUT)
         except TimeoutError:
-            raise StepFailed(f"the ranks did not start within {START_TIMEOUT:g} s") from None
+            raise _StepFailed(f"the ranks did not start within {START_TIMEOUT:g} s") from None
         self._max_bytes = max(min(rank["limit"] for rank in ranks), MIN_BYTES)
         return ranks
 
@@ -95,7 +160,7 @@ class Timer:
             if not self._step.is_running:
                 await self._start()
             timing.rates = await wait_for(self._measure(timing, working_cards), self._timeout)
-        except (StepFailed, TimeoutError) as error:
+        except (_StepFailed, TimeoutError) as error:
             timing.problem = str(error) or f"no result within {self._timeout:g} s"
             await self._step.end(has_finished=False)  # the next setting gets new ranks
 
@@ -136,5 +201,5 @@ class Timer:
             timing.failed_cards = sorted({card for rank in receivers for card in rank["failed_cards"]})
         elif any(rank["used_tcp"] for rank in receivers):
             reasons = (f"{rank['fallback']} (on {rank['host']})" for rank in fetched + verified if rank["fallback"])
-            raise StepFailed(next(reasons, "the transfer has fallen back to TCP"))
+            raise _StepFailed(next(reasons, "the transfer has fallen back to TCP"))
         return float(max(rank["ended"] for rank in receivers) - min(rank["began"] for rank in receivers))

@@ -13,8 +13,7 @@ from slurm_ft.launch.backend import Backend, HeadRequest
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.kubernetes.entry import SECRET_DIR
-from slurm_ft.launch.kubernetes.manifests import POD_FILE
-from slurm_ft.launch.kubernetes.volumes import is_persistent
+from slurm_ft.launch.kubernetes.manifests import POD_FILE, is_persistent
 from slurm_ft.util.files import read_json
 
 

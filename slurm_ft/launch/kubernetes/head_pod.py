@@ -26,9 +26,10 @@ from slurm_ft.launch.kubernetes.manifests import (
     STEP,
     Manifest,
     container,
+    exclude_nodes,
+    prefer_node,
     step_pod,
 )
-from slurm_ft.launch.kubernetes.node_affinity import exclude_nodes, prefer_node
 from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code, is_terminating
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.paths import RunPaths

@@ -28,6 +28,8 @@ from slurm_ft.launch.kubernetes.manifests import (
     APP_NAME,
     HEAD_FILE,
     POD_FILE,
+    PREFERRED,
+    REQUIRED,
     REQUIREMENTS_FILE,
     SECRET_UID,
     SPEC_FILE,
@@ -37,6 +39,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     container,
     head_job,
     head_pod,
+    is_persistent,
     mount_package,
     object_name,
     rbac_manifests,
@@ -44,8 +47,6 @@ from slurm_ft.launch.kubernetes.manifests import (
     set_owner_uid,
 )
 from slurm_ft.launch.kubernetes.package import package_parts, requirements
-from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
-from slurm_ft.launch.kubernetes.volumes import is_persistent
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import secrets
 from slurm_ft.util.installation import install_hint
@@ -57,6 +58,27 @@ GRACE_MARGIN = 30.0
 """Seconds that a terminating pod gets beyond the time to save a checkpoint and stop the ranks."""
 EXIT_ON_SIGTERM = "trap 'exit 143' TERM"
 """The first line of the head's script. As PID 1, the shell would ignore the signal."""
+PLACEMENT_RULE: dict[str, Any] = {"labelSelector": {"matchExpressions": [{}]}}
+POD_AFFINITY = {REQUIRED: [PLACEMENT_RULE], PREFERRED: [{"podAffinityTerm": PLACEMENT_RULE}]}
+RESOURCES: dict[str, Any] = {"limits": {}, "requests": {}}
+TEMPLATE_SCHEMA: dict[str, Any] = {
+    "metadata": {"labels": {}, "annotations": {}},
+    "spec": {
+        "volumes": [{"emptyDir": {}}],
+        "tolerations": [{}],
+        "affinity": {
+            "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchFields": [{}]}]}, PREFERRED: [{}]},
+            "podAffinity": POD_AFFINITY,
+            "podAntiAffinity": POD_AFFINITY,
+        },
+        "topologySpreadConstraints": [PLACEMENT_RULE],
+        "initContainers": [{"ports": [{}], "resources": RESOURCES}],
+        "containers": [{"workingDir": "", "env": [{}], "volumeMounts": [{"mountPath": ""}], "resources": RESOURCES}],
+    },
+}
+TYPE_NAMES: dict[type, str] = {list: "list", dict: "mapping", str: "string"}
+REQUIRED_KEYS = {"volumes": ("name",), "volumeMounts": ("name", "mountPath")}
+"""The keys that every item of these lists must have."""
 
 
 @dataclass(frozen=True)
@@ -203,9 +225,35 @@ def read_template(path: str) -> Manifest:
     kinds = [item.get("kind") if isinstance(item, dict) else type(item).__name__ for item in documents]
     if kinds != ["Pod"] or not isinstance(documents[0].get("spec"), dict):
         raise UsageError(f"{path} contains {', '.join(map(str, kinds)) or 'nothing'}", hint)
-    if problem := find_type_error(documents[0]):
+    if problem := _find_type_error(documents[0]):
         raise UsageError(f"{path}: {problem}", "`kubectl explain pod.spec` shows the schema of a Pod")
     return dict(documents[0])
+
+
+def without_nulls(node: Any) -> Any:
+    """Removes null values recursively, because Kubernetes treats them as absent."""
+    if isinstance(node, dict):
+        return {key: without_nulls(value) for key, value in node.items() if value is not None}
+    return [without_nulls(item) for item in node if item is not None] if isinstance(node, list) else node
+
+
+def _find_type_error(node: Any, schema: Any = TEMPLATE_SCHEMA, path: str = "") -> str | None:
+    """Describes the first field that is missing or has the wrong type. Returns None if all are valid."""
+    if not isinstance(node, type(schema)):
+        return f"`{path}` is {node!r} and must be a {TYPE_NAMES[type(schema)]}"
+    if isinstance(schema, str):
+        return None
+    if isinstance(schema, list):
+        for key in REQUIRED_KEYS.get(path.rpartition(".")[2], ()):
+            if any(isinstance(item, dict) and key not in item for item in node):
+                return f"an item of `{path}` has no `{key}`"
+        parts = [(item, schema[0], f"{path}[{index}]") for index, item in enumerate(node)]
+    else:
+        parts = [(node[key], child, f"{path}.{key}".lstrip(".")) for key, child in schema.items() if key in node]
+    for part in parts:
+        if error := _find_type_error(*part):
+            return error
+    return None
 
 
 def _import_yaml() -> Any:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import base64
 import copy
 import os
+import posixpath
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 from typing import Any
 
 from slurm_ft import env
@@ -70,6 +72,8 @@ LONG_GRACE = 1800
 BACKOFF_LIMIT = 1_000
 MAX_NAME_LENGTH = 35
 """How many characters of a run's name go into pod names, which are limited to 63."""
+TEMPORARY_SOURCES = frozenset({"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"})
+"""The kinds of volume that are deleted with their pod. `hostPath` is not among them, since sites mount Lustre so."""
 
 
 @dataclass(frozen=True)
@@ -185,6 +189,22 @@ def mount_package(pod: Manifest, secrets: Sequence[Manifest]) -> None:
     """Mounts the files of all `secrets` in PACKAGE_DIR."""
     sources = [{"secret": {"name": manifest["metadata"]["name"]}} for manifest in secrets]
     _mount(pod, "slurm-ft-package", {"projected": {"sources": sources, "defaultMode": 0o444}}, PACKAGE_DIR)
+
+
+def is_persistent(pod: Manifest, path: str) -> bool:
+    """Returns whether `path` is on a volume that outlasts the pod.
+
+    Only the container runtime knows an image's working directory, so a relative path needs a `workingDir` to pass.
+    """
+    main = container(pod)
+    location = PurePosixPath(posixpath.normpath(posixpath.join(main.get("workingDir", ""), path)))
+    mounts = [mount for mount in main["volumeMounts"] if location.is_relative_to(mount["mountPath"])]
+    if not mounts:
+        return False
+    innermost = max(mounts, key=lambda mount: len(mount["mountPath"]))
+    sources = (volume.keys() - {"name"} for volume in pod["spec"]["volumes"] if volume["name"] == innermost["name"])
+    # A volume without a source is an emptyDir.
+    return any(source - TEMPORARY_SOURCES for source in sources)
 
 
 def _set_default_env(main: Manifest, name: str, value: Manifest) -> None:
@@ -322,6 +342,39 @@ def step_pod(
     container(pod)["command"] = [literal(argument) for argument in argv]
     container(pod).pop("args", None)
     return pod
+
+
+def exclude_nodes(pod: Manifest, nodes: Collection[str]) -> None:
+    """Keeps the pod off `nodes`. Selector terms are alternatives, so each of them gets the exclusion."""
+    if nodes:
+        required = _node_affinity(pod).setdefault(REQUIRED, {})
+        required["nodeSelectorTerms"] = required.get("nodeSelectorTerms") or [{}]
+        for term in required["nodeSelectorTerms"]:
+            term.setdefault("matchFields", []).extend(_by_name("NotIn", nodes))
+
+
+def avoid_nodes(pod: Manifest, nodes: Collection[str]) -> None:
+    """Makes the scheduler prefer other nodes."""
+    _prefer(pod, _by_name("NotIn", nodes))
+
+
+def prefer_node(pod: Manifest, node: str) -> None:
+    _prefer(pod, _by_name("In", [node]))
+
+
+def _prefer(pod: Manifest, fields: list[Manifest]) -> None:
+    if fields:
+        _node_affinity(pod).setdefault(PREFERRED, []).append({"weight": 100, "preference": {"matchFields": fields}})
+
+
+def _by_name(operator: str, nodes: Collection[str]) -> list[Manifest]:
+    """Selects by name, since the hostname label differs from it on some clouds. A field takes only one value."""
+    return [{"key": "metadata.name", "operator": operator, "values": [node]} for node in sorted(nodes)]
+
+
+def _node_affinity(pod: Manifest) -> Manifest:
+    affinity: Manifest = pod["spec"].setdefault("affinity", {}).setdefault("nodeAffinity", {})
+    return affinity
 
 
 def head_job(options: PodOptions, run: str, account: str, argv: Sequence[str]) -> Manifest:

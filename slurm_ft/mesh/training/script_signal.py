@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from slurm_ft.mesh.values import log
 from slurm_ft.slurm.job_signals import parse_signal
 from slurm_ft.submit.job_checks import typed_options
-from slurm_ft.submit.scripts.job_script import fetch_job_script
 from slurm_ft.submit.scripts.sbatch_lines import options_from_environ
+from slurm_ft.submit.scripts.script import fetch_job_script
 from slurm_ft.submit.time_limit import warning_would_kill
 
 

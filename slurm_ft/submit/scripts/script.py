@@ -2,17 +2,24 @@
 
 `# SLURM_FT` has a space because sbatch rejects lines that start with `#SLURM` as misspellings of `#SBATCH`. `#SLURM_FT`
 is accepted too: script_submission.py then submits a copy with the space added.
+
+In a job, `slurm-ft submit` passes the `# SLURM_FT` lines in the environment. After plain sbatch, the script is fetched
+from Slurm instead.
 """
 
 from __future__ import annotations
 
 import re
 import shlex
+import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 
-from slurm_ft.errors import UsageError
+from slurm_ft import env
+from slurm_ft.errors import TryAgain, UsageError
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, command_environment
 from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts.shell import SHELLS
 from slurm_ft.util import lookup
@@ -26,6 +33,8 @@ DIRECTIVE = re.compile(r"#[ \t]?SLURM_FT(?:[ \t:]+|$)")
 LOOSE_DIRECTIVE = re.compile(rf"[ \t]*#[ \t]*SLURM[-_]FT[ \t]*:?[ \t]*(?=[-{DASHES}])", re.IGNORECASE)
 TYPED_DASH = re.compile(rf"(?<!\S)-?[{DASHES}]+-?(?=\w)")
 CURLY = re.compile("[\u201c-\u201f]")
+FETCH_DELAYS = (0.0, 2.0, 5.0, 10.0)
+"""Seconds to wait before each attempt to fetch the script from Slurm."""
 
 
 @dataclass(frozen=True)
@@ -180,3 +189,40 @@ def _check_dashes(args: Sequence[str]) -> None:
 def options_with(script: Script, overrides: Sequence[str]) -> dict[str, str]:
     """Returns the script's sbatch options, overridden by the command-line options `overrides`."""
     return {**script.options, **sbatch_lines.parse_options(arg for option in overrides for arg in option.split())}
+
+
+def submit_variables(script: Script | None) -> dict[str, str]:
+    """Returns the variables that `slurm-ft submit` would have set, for a job submitted with plain sbatch."""
+    if script is None:
+        return {env.LINES: ""}
+    return {env.LINES: shlex.join(script.run_args), env.SIGNAL: script.options.get("signal", "")}
+
+
+def fetch_job_script(environ: Mapping[str, str]) -> Script | None:
+    """Fetches the current job's batch script from Slurm. Returns None if there is none.
+
+    Raises TryAgain if Slurm is unreachable, because ignoring the script would start the run with the wrong options.
+    """
+    job_id = environ.get("SLURM_JOB_ID")
+    if not job_id:
+        return None
+    argv = ["scontrol", "write", "batch_script", job_id, "-"]
+    reason = ""
+    for delay in FETCH_DELAYS:
+        time.sleep(delay)
+        try:
+            result = subprocess.run(argv, env=command_environment(environ), capture_output=True, timeout=30)
+        except FileNotFoundError:
+            return None
+        except (OSError, subprocess.TimeoutExpired) as error:
+            reason = str(error)
+            continue
+        if result.returncode == 0:
+            return parse(result.stdout.decode(errors="replace"), Path("the job's script"))
+        reason = " ".join(result.stderr.decode(errors="replace").split())
+        if not SLURMCTLD_UNREACHABLE.search(reason):
+            return None  # the job has no script, as with salloc
+    raise TryAgain(
+        f"cannot fetch the script of job {job_id} from Slurm: {reason}",
+        "the run needs the script's # SLURM_FT lines; retry when Slurm responds",
+    )

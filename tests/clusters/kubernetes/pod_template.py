@@ -3,7 +3,7 @@
 import yaml
 
 from slurm_ft.cli.templates import text
-from slurm_ft.launch.kubernetes.template import without_nulls
+from slurm_ft.launch.kubernetes.job import without_nulls
 
 
 def amd_template():

@@ -16,8 +16,7 @@ from slurm_ft import Run
 from slurm_ft.core.events import Kind
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.following import follow
-from slurm_ft.launch.kubernetes.manifests import REQUIRED, container
-from slurm_ft.launch.kubernetes.node_affinity import prefer_node
+from slurm_ft.launch.kubernetes.manifests import REQUIRED, container, prefer_node
 from tests.clusters.kubernetes.kubecluster import KubeCluster
 from tests.clusters.kubernetes.pod_template import amd_template
 from tests.processes.train import narrow_llama

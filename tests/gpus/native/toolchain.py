@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.native import wheels
+from slurm_ft.native.library import WHEEL_PATTERNS
 
 ROOT = Path(__file__).resolve().parents[3]
 NATIVE = ROOT / "native"
@@ -171,7 +171,7 @@ def fake_fabric() -> Path:
 
 def fake_environ(platform: str, **settings: object) -> dict[str, str]:
     """Returns the environment variables that give `platform` fake devices."""
-    if any(any(Path(entry).glob(pattern)) for entry in sys.path for pattern in wheels.PATTERNS[platform]):
+    if any(any(Path(entry).glob(pattern)) for entry in sys.path for pattern in WHEEL_PATTERNS[platform]):
         pytest.skip(f"the bridge would prefer the libraries of this torch for {platform} to the fakes")
     environ = {"SLURM_FT_NATIVE_LIB": str(library(platform).parent), "LD_LIBRARY_PATH": str(fakes(platform))}
     return environ | {name: str(value) for name, value in settings.items()}

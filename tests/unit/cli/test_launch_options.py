@@ -174,7 +174,7 @@ ALL = "0,1,2,3"
     ],
 )
 def test_the_users_gpu_mask_counts(spec_of, monkeypatch, capsys, platform, nodes, masks, line, ranks, passed_on):
-    monkeypatch.setattr("slurm_ft.cli.gpu_masks.all_gpus", lambda: [Gpu("0000:01:00.0", "GPU", 1, 0, platform)])
+    monkeypatch.setattr("slurm_ft.cli.launch_options.all_gpus", lambda: [Gpu("0000:01:00.0", "GPU", 1, 0, platform)])
     for name in ("HIP", "ROCR", "CUDA"):
         monkeypatch.delenv(f"{name}_VISIBLE_DEVICES", raising=False)
     for name, value in masks.items():

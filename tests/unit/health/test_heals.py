@@ -13,8 +13,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.health.heals.report import HealReport, Timing
-from slurm_ft.health.heals.step import HealJobStep
-from slurm_ft.health.heals.timing import Timer, time_heals
+from slurm_ft.health.heals.timing import HealJobStep, Timer, time_heals
 from tests.unit.health.environment import CLEAN
 
 TWO_RANKS_PER_NODE = """

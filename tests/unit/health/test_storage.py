@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from slurm_ft.health.storage import folder_faults
+from slurm_ft.health.node import folder_faults
 
 
 def test_write_test_leaves_no_files(tmp_path: Path) -> None:

@@ -27,11 +27,13 @@ from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
 from slurm_ft.launch.kubernetes.following import follow
 from slurm_ft.launch.kubernetes.head_pod import replacement_pod
 from slurm_ft.launch.kubernetes.job import prepare, read_template, submit
+from slurm_ft.launch.kubernetes.launcher import KubernetesStep, step_result
 from slurm_ft.launch.kubernetes.manifests import (
     HEAD,
     HEAD_FILE,
     JOB_UID,
     NODE_NAME,
+    REQUIRED,
     RUN,
     SECRET_UID,
     STEP,
@@ -39,16 +41,15 @@ from slurm_ft.launch.kubernetes.manifests import (
     PodOptions,
     agent_pod,
     container,
+    exclude_nodes,
     head_job,
     memory_quantity,
     parse_volume,
     rbac_manifests,
     step_pod,
 )
-from slurm_ft.launch.kubernetes.node_affinity import REQUIRED, exclude_nodes
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, is_evicted, pending_reason
-from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
 from tests.support.kubernetes_api import PODS, KubernetesApi
@@ -299,7 +300,7 @@ def test_busy_error_has_retry_after(cluster: KubernetesApi) -> None:
 
 
 def test_exceeded_quota_is_reported_once_and_retried(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.QUOTA_RETRY_DELAY", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.QUOTA_RETRY_DELAY", 0.01)
     cluster.refuse("quota", times=3)
 
     async def scenario() -> None:
@@ -353,8 +354,8 @@ def test_lost_create_response_is_not_treated_as_deletion(
         raise Busy("the connection broke")
 
     silent = threading.Event()
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.DELETE_TIMEOUT", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.RETRY_DELAY", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.DELETE_TIMEOUT", 0.01)
     monkeypatch.setattr(Api, "create", lost)
     monkeypatch.setattr(Api, "watch", lambda *_: silent.wait(10) and iter(()))
 
@@ -392,7 +393,7 @@ def test_new_controller_adopts_existing_pods(cluster: KubernetesApi) -> None:
 
 
 def test_pod_on_a_lost_node_is_force_deleted(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.DELETE_TIMEOUT", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.DELETE_TIMEOUT", 0.01)
 
     async def scenario() -> None:
         step = _step("a")
@@ -513,7 +514,7 @@ def test_quota_conflict_is_retried(cluster: KubernetesApi, monkeypatch: pytest.M
     post = cluster._post
     monkeypatch.setattr(cluster, "_post", lambda *request: conflicts.pop() if conflicts else post(*request))
     monkeypatch.setattr("slurm_ft.launch.kubernetes.api.CONFLICT_DELAYS", (0.0,))
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.RETRY_DELAY", 0.01)
 
     async def scenario() -> None:
         result = asyncio.ensure_future(_step("a").wait())
@@ -525,8 +526,8 @@ def test_quota_conflict_is_retried(cluster: KubernetesApi, monkeypatch: pytest.M
 
 
 def test_step_without_room_gives_up_its_exclusions(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.EXCLUSION_TIMEOUT", 0.02)
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.EXCLUSION_TIMEOUT", 0.02)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.launcher.RETRY_DELAY", 0.01)
 
     async def scenario() -> None:
         api = Api()

@@ -6,6 +6,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli.submit import submit_command
 from slurm_ft.cli.templates import text
+from slurm_ft.launch.kubernetes.job import without_nulls
 from slurm_ft.launch.kubernetes.manifests import (
     IS_HEAD,
     PREFERRED,
@@ -14,9 +15,8 @@ from slurm_ft.launch.kubernetes.manifests import (
     agent_pod,
     container,
     head_pod,
+    is_persistent,
 )
-from slurm_ft.launch.kubernetes.template import without_nulls
-from slurm_ft.launch.kubernetes.volumes import is_persistent
 
 NETWORKS = "k8s.v1.cni.cncf.io/networks"
 

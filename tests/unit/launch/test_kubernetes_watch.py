@@ -15,8 +15,7 @@ from slurm_ft.core.state import State
 from slurm_ft.launch.base import Session, StandbyRequest, StepRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.kubernetes import launcher as launcher_module
-from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, RUN, STEP, PodOptions, agent_pod
-from slurm_ft.launch.kubernetes.node_affinity import REQUIRED
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, REQUIRED, RUN, STEP, PodOptions, agent_pod
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines

@@ -25,7 +25,7 @@ from slurm_ft.core.spec import Lighthouse
 from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
-from slurm_ft.submit import batch_script
+from slurm_ft.submit import job_request
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submitit_plugin.executor import SlurmFTExecutor, _say_once
 from slurm_ft.util.files import read_json
@@ -76,7 +76,7 @@ def no_slurm(tmp_path, monkeypatch):
         monkeypatch.setattr(target, stop)
 
     def job(request, *_):
-        return Started(request.spec, batch_script.render(request, "true").splitlines(), folder=request.run_dir)
+        return Started(request.spec, job_request.render_script(request, "true").splitlines(), folder=request.run_dir)
 
     def script_job(request):
         return Started(lines=[f"#SBATCH {option}" for option in request.options], folder=request.queue_folder)

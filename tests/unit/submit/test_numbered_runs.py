@@ -8,8 +8,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import RunFolderError, TryAgain
 from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import Session
-from slurm_ft.submit.existing_run import mark_skipped
-from slurm_ft.submit.numbered_runs import folder_in_job
+from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.util.files import write_json
 from tests.support.histories import History
 

@@ -13,8 +13,7 @@ from slurm_ft.errors import LaunchError, TryAgain, UsageError
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.srun_command import allocation_from
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.existing_run import mark_skipped
-from slurm_ft.submit.numbered_runs import folder_in_job
+from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, head_address, local_placement
 from slurm_ft.util.files import write_json
 

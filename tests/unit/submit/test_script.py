@@ -16,7 +16,7 @@ from slurm_ft.cli import templates
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.submit.script_submission import _submittable_path, missing_options, required_options
 from slurm_ft.submit.scripts import script
-from slurm_ft.submit.scripts.job_script import fetch_job_script
+from slurm_ft.submit.scripts.script import fetch_job_script
 from tests.unit.submit.command_line import call
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -163,7 +163,7 @@ def test_unreachable_slurm_differs_from_a_missing_script(
     program.write_text(f"#!/bin/sh\necho {shlex.quote(stderr)} >&2\nexit 1\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr("slurm_ft.submit.scripts.job_script.RETRY_DELAYS", (0.0, 0.0))
+    monkeypatch.setattr("slurm_ft.submit.scripts.script.FETCH_DELAYS", (0.0, 0.0))
     environ = {"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}
     if answered:
         assert fetch_job_script(environ) is None

@@ -124,7 +124,7 @@ def test_output_reaches_submitits_files_and_the_log_of_the_run(tmp_path: Path) -
     program = """
 import os, sys
 from pathlib import Path
-from slurm_ft.submitit_plugin.tee import Tee
+from slurm_ft.submitit_plugin.task import Tee
 tee = Tee(Path("out"), Path(sys.argv[1]))
 print("said", flush=True); os.system("echo warned >&2"); tee.flush()
 try: os.wait()
@@ -144,7 +144,7 @@ def test_a_task_prints_on_while_submitits_file_stalls_and_its_kill_loses_nothing
     program = """
 import os
 from pathlib import Path
-from slurm_ft.submitit_plugin.tee import Tee
+from slurm_ft.submitit_plugin.task import Tee
 tee = Tee(Path("out"), Path("out"))
 print(*range(500_000), flush=True)
 os.kill(os.getpid(), 9)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.submit.batch_script import JOB_ENTRY
+from slurm_ft.submit.job_request import JOB_ENTRY
 from slurm_ft.util.installation import PACKAGE
 from slurm_ft.util.own_python import own_python
 from tests.support.requirements import needs_torchft

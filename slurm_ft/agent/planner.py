@@ -20,8 +20,9 @@ from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.learned import ADDRESS_PREFIX
-from slurm_ft.agent.zygote.preload import mesh_worker_steps, modules_to_preload, with_present_names
+from slurm_ft.agent.zygote.preload import mesh_worker_steps, modules_to_preload
 from slurm_ft.core import timeouts
+from slurm_ft.core.migrations import with_present_names
 from slurm_ft.core.relaunch import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.keeper.address import socket_path

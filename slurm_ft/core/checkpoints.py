@@ -11,6 +11,7 @@ from itertools import islice, takewhile, zip_longest
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.migrations import checkpoint_format
 from slurm_ft.core.request_ids import BY_REPLICA, diverged_writers
 
 SHARED = -1
@@ -73,7 +74,7 @@ class Checkpoint:
             model=str(data.get("model", "")),
             since=float(data.get("since", event.t)),
             files=tuple(data.get("files", ())),
-            format="dcp" if data.get("dcp") else str(data.get("format", "")),  # `dcp` is from earlier releases
+            format=checkpoint_format(data),
             seconds=float(data.get("seconds", 0.0)),
             behind=bool(data.get("behind")),
             absolute_path=str(data.get("absolute_path", "")),

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, TypeVar
 
-from slurm_ft.core.legacy_reasons import reason_from_message
+from slurm_ft.core.migrations import reason_from_message
 from slurm_ft.core.reasons import Reason
 
 T = TypeVar("T")

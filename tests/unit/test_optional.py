@@ -12,6 +12,7 @@ import pytest
 from slurm_ft import optional
 from slurm_ft.agent.zygote import preload
 from slurm_ft.cli import app
+from slurm_ft.core.migrations import with_present_names
 from slurm_ft.train.world.pins import pin_preload
 from slurm_ft.util.installation import PACKAGE
 from tests.support.package_copy import CLI, copy_without
@@ -112,6 +113,6 @@ def test_pickled_result_of_restore_keeps_its_path():
 def test_modules_that_an_earlier_release_has_pinned_are_still_preloaded(tmp_path):
     old = ["slurm_ft.train.kept", "slurm_ft.train.adapters.trainer", "slurm_ft.train.adapters.lightning"]
     pin_preload(tmp_path, lambda: old)
-    steps = preload.with_present_names(pin_preload(tmp_path, list))
+    steps = with_present_names(pin_preload(tmp_path, list))
     assert steps == (preload.KEEP_MODULE, preload.TRAINER_MODULES[-1], preload.LIGHTNING_MODULES[-1])
     assert all(PACKAGE.parent.joinpath(*step.split(".")).with_suffix(".py").exists() for step in steps)

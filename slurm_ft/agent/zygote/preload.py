@@ -29,11 +29,6 @@ DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
 TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.single_replica.adapters.trainer")
 LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.single_replica.adapters.lightning")
 BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.util.storage", "slurm_ft.train.world.start")
-MOVED_MODULES = {
-    "slurm_ft.train.adapters.trainer": "slurm_ft.train.single_replica.adapters.trainer",
-    "slurm_ft.train.adapters.lightning": "slurm_ft.train.single_replica.adapters.lightning",
-}
-"""The present names of the modules that earlier releases have pinned in a run's `preload.json`."""
 
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 
@@ -67,11 +62,6 @@ def _titan_modules(may_keep: bool) -> tuple[str, ...]:
     if may_keep:
         modules.insert(modules.index("datasets"), KEEP_MODULE)  # before the packages that may be unsafe to fork
     return tuple(modules)
-
-
-def with_present_names(steps: Sequence[str]) -> tuple[str, ...]:
-    """Renames the modules that have moved since an earlier release pinned these steps."""
-    return tuple(MOVED_MODULES.get(step, step) for step in steps)
 
 
 def mesh_worker_steps(modules: Sequence[str], client_path: Sequence[Sequence[str]]) -> tuple[str, ...]:

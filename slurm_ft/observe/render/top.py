@@ -112,6 +112,8 @@ def incident_line(incident: Incident, now: float) -> str:
 
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "RESTARTS", "LOSS", "REASON")
+SHORT_HEADINGS = {"TRAIN_STEP": "STEP"}
+"""They leave more of a narrow terminal to the last column."""
 MAX_HOSTS_WIDTH = 16
 FOLLOWED_LINES = 200
 WRAP_INDENT = 4
@@ -269,11 +271,12 @@ class Top(App[None]):
         table = self.screen_stack[0].query_one(Replicas)
         columns = status.role_columns(COLUMNS) if view.status.roles else COLUMNS
         rows = [tuple(text.cells(columns, status.values(row))) for row in status.shown_rows(view.status)]
-        widths = self._column_widths(columns, rows)
+        headings = [SHORT_HEADINGS.get(name, name) for name in columns]
+        widths = self._column_widths(headings, rows)
         if len(rows) != len(self._rows) or widths != self._widths:
             selected = table.cursor_row
             table.clear(columns=True)
-            for name, width in zip(columns, widths, strict=True):
+            for name, width in zip(headings, widths, strict=True):
                 table.add_column(Text(name), width=width)
             table.add_rows([Text() for _ in columns] for _ in rows)
             table.move_cursor(row=selected)

@@ -12,7 +12,7 @@ This is an optional part. Replicas and `titan` use it only for a keeper, and cal
     Which training this is
     journal.py                the run's list of its trainings and their checkpoints
     opening.py, claiming.py   describe a training that starts, and find its entry
-    released.py               the entries of earlier releases
+    migrations.py             the entries of earlier releases
 
     The stores, among whose states train/recovery/resume.py chooses
     memory/                   live state and snapshots in the keeper

@@ -20,7 +20,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.stopping import ending
-from slurm_ft.train.single_replica import journal, released
+from slurm_ft.train.single_replica import journal, migrations
 from slurm_ft.train.single_replica.journal import JournaledTraining
 from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import Identity, Known, Match, changes, digest, recognize
@@ -142,7 +142,7 @@ def _builds_on_new_result(training: JournaledTraining, new: Identity, predecesso
 
 def _match_released(start: TrainingStart, usable: Collection[JournaledTraining]) -> Match | None:
     waiting = [each for each in usable if each.entry.released_key and not each.is_claimed]
-    keys = released.keys(start.name) if waiting else ()
+    keys = migrations.released_keys(start.name) if waiting else ()
     same_place = [each for each in waiting if each.entry.released_key in keys]
     same = [each for each in same_place if not changes(each.entry.conditions, start.identity.settings)]
     return Match(same[0].folder.name, rule="the key of an earlier release") if len(same) == 1 else None

@@ -22,7 +22,7 @@ from slurm_ft.run_folder.submission import Submission, read_submission
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
-from slurm_ft.train.single_replica import released
+from slurm_ft.train.single_replica import migrations
 from slurm_ft.train.world.identity import Identity, is_longer
 from slurm_ft.util import lookup, private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
@@ -70,7 +70,7 @@ class JournalEntry:
     frozen: dict[str, list[int]] | None = None
     """The fingerprint of the frozen weights, which slurm-ft's own copies omit."""
     released_key: str = ""
-    """Identifies an entry of an earlier release, until it starts again (released.py)."""
+    """Identifies an entry of an earlier release, until it starts again (migrations.py)."""
 
     # How far it has come
     attempt: list[Any] | None = None
@@ -151,7 +151,7 @@ class JournalEntry:
             debug(f"the journal has no entry for {folder.name}: {error!r}")
             return None
         if "format" not in stored:
-            stored = released.upgrade(stored)
+            stored = migrations.upgrade_entry(stored)
         entry = JournalEntry(
             **{each.name: stored[each.name] for each in dataclasses.fields(JournalEntry) if each.name in stored}
         )

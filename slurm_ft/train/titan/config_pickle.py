@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import re
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
@@ -12,13 +11,9 @@ import dill  # configs contain closures. Unlike cloudpickle, it comes with torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.versions import find_version
+from slurm_ft.train.titan import migrations
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-MOVED_MODULES = {
-    "slurm_ft.train.patches.titan.v0_4.attention": "slurm_ft.train.patches.titan.v0_5.attention",
-    "slurm_ft.train.patches.titan.engine.attention": "slurm_ft.train.patches.titan.v0_5.attention",
-}
-"""The present names of the modules that the checkpoints of earlier releases refer to."""
 
 
 class ConfigPickle(NamedTuple):
@@ -46,21 +41,15 @@ class ConfigPickle(NamedTuple):
         )
 
     def _writer(self) -> dict[str, str]:
-        """Returns the versions that have written the pickle.
-
-        Without a record, the fields of the model show its torchtitan, and the paths of its closures the Python.
-        """
+        """Returns the versions that have written the pickle."""
         if self.versions or not self.data:
             return self.versions
-        versions = {"torchtitan": "0.4" if b"local_compile_regions" in self.data else "0.3"}
-        if path := re.search(rb"/python(3\.\d+)/site-packages/torchtitan/", self.data):
-            versions["Python"] = path[1].decode()
-        return versions
+        return migrations.infer_versions(self.data)
 
 
 class _Unpickler(dill.Unpickler):  # type: ignore[misc]
     def find_class(self, module: str, name: str) -> Any:
-        return super().find_class(MOVED_MODULES.get(module, module), name)
+        return super().find_class(migrations.MOVED_MODULES.get(module, module), name)
 
 
 class _WithoutBytecode(_Unpickler):

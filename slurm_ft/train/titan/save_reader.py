@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-import logging
 import zipfile
 import zlib
 from collections import defaultdict
@@ -24,10 +23,9 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import file_offset, innermost_tensor, map_tensors, shard_offsets
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.state.shards import State, local_shard
+from slurm_ft.train.titan import migrations
 from slurm_ft.train.titan.saves import FRAGMENT
 from slurm_ft.util import lookup
-
-logger = logging.getLogger(__name__)
 
 WEIGHT = "weight"
 OUTER_MOMENTUM = "outer momentum"
@@ -134,7 +132,8 @@ class OpenedSave:
         if not shape:  # such as Adam's step counter
             return {(): shards[0]}
         if "layout" not in self.files[0].state:
-            return self._infer_offsets(name, shards, shape)
+            inferred = migrations.infer_offsets(self.folder, name, shape, [shard.tensor.shape for shard in shards])
+            return dict(zip(inferred, shards, strict=False))
         located: dict[tuple[int, ...], _Shard] = {}
         for shard in shards:
             saved_shape, offsets = shard.file.state["layout"][name]
@@ -142,30 +141,6 @@ class OpenedSave:
                 text = f"{name} has the shape {list(saved_shape)} in {self.folder}, and {list(shape)} in the model"
                 raise UsageError(text, OTHER_MODEL)
             located.setdefault(offsets, shard)
-        return located
-
-    def _infer_offsets(self, name: str, shards: list[_Shard], shape: tuple[int, ...]) -> dict[tuple[int, ...], _Shard]:
-        """Does the work of `_locate` for a save of an earlier release, which stored no offsets.
-
-        With one kind of sharding, the shards are in the order of the ranks. Two kinds are refused: FSDP on top of TP
-        splits some tensor of each layer in two dimensions. On top of EP it leaves no such trace, but takes four ranks.
-        """
-        sizes = zip(shape, shards[0].tensor.shape, strict=False)
-        split = [dimension for dimension, (whole, part) in enumerate(sizes) if whole != part]
-        along = split[0] if split else 0
-        located = {}
-        offsets = [0] * len(shape)
-        for shard in shards:
-            if offsets[along] < shape[along]:  # later ranks have copies
-                located[tuple(offsets)] = shard
-                offsets[along] += shard.tensor.shape[along]
-        may_be_on_top_of_ep = "routed_experts" in name and len(located) >= 4
-        is_ambiguous = len(split) > 1 or may_be_on_top_of_ep
-        if is_ambiguous or offsets[along] != shape[along]:
-            raise UsageError(
-                f"an earlier release wrote {self.folder}, and did not record how its shards form {name} {list(shape)}",
-                "if the model is the same, resume that run, and use the checkpoint of `slurm-ft save`",
-            )
         return located
 
 
@@ -195,9 +170,11 @@ def _outer_tensors(state: State) -> dict[tuple[str, str], torch.Tensor]:
     index = 0
     while fragment := state["user"].get(FRAGMENT.format(index)):
         agreed = fragment["original_parameters"]
-        names = state["fragments"][index] if "fragments" in state else [*map(upstream.canonical_fqn, agreed)]
-        if not _weights(state).keys() >= set(names):
-            logger.warning("an earlier release has not named DiLoCo's weights; using those of the replica that saved")
+        if "fragments" in state:
+            names = state["fragments"][index]
+        else:
+            names = migrations.infer_fragment_names(agreed, _weights(state))
+        if names is None:
             return {}
         tensors |= {(name, WEIGHT): tensor for name, tensor in zip(names, agreed.values(), strict=True)}
         outer = fragment["outer_optimizer"]["state"]

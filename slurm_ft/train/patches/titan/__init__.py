@@ -8,8 +8,8 @@
 To drop the oldest version, delete its file and its branch below. Then remove it from patches/versions.py,
 scripts/dev/version_matrix and setup.cfg, and its patches from patches/registry.py.
 
-For a new version, rename v0_5/ and update it, and put what it replaces into v0_5.py. config_pickle.py must learn the
-new name of the folder.
+For a new version, rename v0_5/ and update it, and put what it replaces into v0_5.py. train/titan/migrations.py must
+learn the new name of the folder.
 """
 
 from __future__ import annotations

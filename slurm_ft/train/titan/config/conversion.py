@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from pathlib import Path
 from typing import Any, get_type_hints
 
 from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
@@ -19,13 +18,13 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.titan import migrations
 from slurm_ft.train.titan.config.adjustments import disable_graphs
 from slurm_ft.train.titan.config.changes import change
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
 from slurm_ft.train.titan.trainer import Trainer
-from slurm_ft.util import lookup
 
 logger = logging.getLogger(__package__)
 
@@ -112,11 +111,5 @@ def _choose_dump_folder(config: Any, info: RankInfo) -> None:
     if config.dump_folder == DEFAULT_DUMP_FOLDER:
         reason = "by default, outputs go to the run folder" if info.run else None
         change(config, "dump_folder", str(info.titan_folder), reason)
-    elif info.run and _has_checkpoints_only_in(config, info.titan_folder):
-        # Earlier releases ignored the config's dump_folder.
+    elif info.run and migrations.has_ignored_dump_folder(config, info.titan_folder):
         change(config, "dump_folder", str(info.titan_folder), "the checkpoints of this run are there")
-
-
-def _has_checkpoints_only_in(config: Any, folder: Path) -> bool:
-    name = config.checkpointer.folder
-    return lookup.exists(Path(folder, name)) and not lookup.exists(Path(config.dump_folder, name))

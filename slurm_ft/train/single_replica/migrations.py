@@ -2,6 +2,8 @@
 
 Those knew a training by its call stack, and later also by the variables of the loops on that stack. An entry is matched
 in the same way once, and is then rewritten in today's format.
+
+A default for a missing key stays where that key is read.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ MAX_ITEMS = 64
 MAX_DEPTH = 4
 
 
-def upgrade(notes: Mapping[str, Any]) -> dict[str, Any]:
+def upgrade_entry(notes: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of `JournalEntry`. Those that have kept their name and meaning are among the notes."""
     old = notes.get("identity", {})
     has_started = "started_in" in notes
@@ -41,7 +43,7 @@ def upgrade(notes: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def keys(name: str) -> tuple[str, str]:
+def released_keys(name: str) -> tuple[str, str]:
     """Returns each `released_key` that the training which the caller starts could have."""
     frames = _callers()
     own_code = [frame.f_code for frame in frames if not _is_library(frame.f_code.co_filename)]

@@ -19,8 +19,7 @@ from slurm_ft.core import commits
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import liveness, logs, report, runs, status
-from slurm_ft.observe.job_failure import diagnose
-from slurm_ft.observe.jobs import JobWatch, whole_run
+from slurm_ft.observe.jobs import JobWatch, diagnose, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import RunStatus

@@ -17,8 +17,7 @@ from slurm_ft.head.continuation import wait_for_next_job, wait_for_resume
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.following import POLL_SECONDS, follow
-from slurm_ft.observe.job_failure import diagnose
-from slurm_ft.observe.jobs import JobWatch
+from slurm_ft.observe.jobs import JobWatch, diagnose
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths

@@ -24,7 +24,7 @@ from slurm_ft.core.ranges import from_ranges, to_ranges
 UNBATCHED_COMMITS = 16
 """The number of commits that are logged individually at the start of an attempt."""
 WAIT_FACTOR = 2.0
-"""Time beyond this multiple of the typical step time counts as waiting; see observe/delays.py."""
+"""Time beyond this multiple of the typical step time counts as waiting; see observe/goodput.py."""
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ A mesh arranges its processes along named dimensions, such as replica, host and 
 
 Only workers and the client thread that requests a result unpickle data. Both receive it over an authenticated channel.
 
-The modules in this folder are the public API, the worker, and the start of a job. Queued jobs and stored results name
-them in pickles and command lines, so they must not move. The subfolders are private:
+The modules in this folder are the public API, the worker, and the start of a job. Stored results name the API's classes
+in pickles, so those must not move. The subfolders are private:
 
     calls/        the client's event loop, which routes the calls of both kinds of mesh
     training/     the training mesh, whose replicas the controller restarts

@@ -11,24 +11,21 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from slurm_ft.core.spec import Policy, ReplicaSpec
-from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
+from slurm_ft.errors import EXIT_TRY_AGAIN, SpecError, UsageError
 from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import NodeAssignment, assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import site_allocation
-from slurm_ft.mesh.allocated_job import AllocatedJob
-from slurm_ft.mesh.arguments import validate_options, validate_parts, validate_shape, validate_types
+from slurm_ft.mesh.allocated_job import AllocatedJob, RunFolders
 from slurm_ft.mesh.calls.runtime import outcome_of
 from slurm_ft.mesh.calls.state import MeshState
-from slurm_ft.mesh.configuration import HostOptions
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.folders import RunFolders
 from slurm_ft.mesh.holdings import Holdings
 from slurm_ft.mesh.process_mesh import ProcessMesh
-from slurm_ft.mesh.starter import MeshStarter
+from slurm_ft.mesh.starter import HostOptions, MeshStarter
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
@@ -155,7 +152,7 @@ class Allocation:
             UsageError: The parts do not fit, or the allocation has running meshes or unreleased parts.
         """
         self._holdings.check_open()
-        validate_parts(nodes, spares, len(self.hosts))
+        _validate_parts(nodes, spares, len(self.hosts))
         if not all(runtime.stopped for runtime in self._holdings.meshes):
             raise UsageError("a mesh is running on this allocation", "split it first, or stop the mesh")
         parts: dict[str, Allocation] = {}
@@ -257,10 +254,10 @@ class Allocation:
             TryAgain: The job has lost more nodes than a training mesh has spares.
         """
         self._holdings.check_open()
-        validate_types(per_host, preload, environment, policy)
+        _validate_types(per_host, preload, environment, policy)
         per_host = dict(per_host or {"gpu": 1})
-        validate_shape(per_host, replicas, spares)
-        validate_options(restart, has_run_options=bool(run_dir or image))
+        _validate_shape(per_host, replicas, spares)
+        _validate_options(restart, has_run_options=bool(run_dir or image))
         if self.name and name == "mesh":
             name = self.name
         shared = self._holdings.pool.share_of(spares)
@@ -268,8 +265,7 @@ class Allocation:
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
         variables = dict(environment or {})
-        job = self._job
-        folders = RunFolders(folder, self.runs, self.job_id, job.variables, job.is_local, self.is_repeatable)
+        folders = RunFolders(self._job, folder)
         if restart == "replica":
             taken = [run.paths.root for run in self._holdings.training_runs]
             paths = RunPaths(run_dir or folders.for_training_mesh(name, taken))
@@ -290,3 +286,57 @@ class Allocation:
         """Divides the nodes equally among the replicas. Raises SpecError if they are too few."""
         hosts_per_replica = max(1, (len(self.hosts) - own_spares) // replicas)
         return assign(self.hosts, replicas, hosts_per_replica, own_spares)
+
+
+def _validate_types(per_host: Any, preload: object, environment: Any, policy: object) -> None:
+    """Raises UsageError for the usual mistakes in the types of these arguments."""
+    if per_host and isinstance(per_host, int):
+        raise UsageError(f"per_host is {per_host}", f'name the dimension, as in {{"gpu": {per_host}}}')
+    if preload and isinstance(preload, str):
+        raise UsageError("preload is a string", f'pass a list of modules, as in ["{preload}"]')
+    for name, value in dict(environment or {}).items():
+        if not isinstance(value, str):
+            raise UsageError(f"the variable {name} in environment is {value!r}", "pass a string")
+    if policy and not isinstance(policy, Policy):
+        raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
+
+
+def _validate_parts(nodes: Mapping[str, int], spares: int, available: int) -> None:
+    """Raises UsageError unless the parts and spares of a split fit into `available` nodes."""
+    by_gpus = "to divide a node's GPUs, start one mesh, and spawn each role on a slice: `mesh.slice(gpu=slice(0, 4))`"
+    if not nodes:
+        raise UsageError("split needs at least one part", "name each, as in `split(trainers=2, generators=1)`")
+    if not isinstance(spares, int) or spares < 0:
+        raise UsageError(f"spares is {spares!r}", "use 0 or more")
+    for name, count in nodes.items():
+        if not isinstance(count, int) or count < 1:
+            raise UsageError(f"the part {name} has {count!r} nodes", f"use 1 or more whole nodes; {by_gpus}")
+    needed = sum(nodes.values()) + spares
+    if needed > available:
+        raise UsageError(f"the split needs {needed} nodes, but has {available}", f"allocate more nodes; {by_gpus}")
+
+
+def _validate_options(restart: str, has_run_options: bool) -> None:
+    """Raises UsageError for an unknown kind of mesh, or for options that this kind does not have."""
+    if restart not in ("process", "replica"):
+        raise UsageError(f"restart is {restart!r}", 'use "replica" for a training, or else "process"')
+    if restart == "process" and has_run_options:
+        raise UsageError("only a training mesh has a run_dir or an image", 'add restart="replica"')
+
+
+def _validate_shape(per_host: Mapping[str, int], replicas: int, spares: int) -> None:
+    """Raises SpecError with every problem of a mesh's shape."""
+    problems = []
+    for label, size in per_host.items():
+        if size < 1:
+            problems.append((f"per_host dimension {label} has size {size}", "use 1 or more"))
+    for label in per_host:
+        if label in ("replica", "host"):
+            hint = "rename it: every mesh already has replica and host"
+            problems.append((f"per_host uses the reserved dimension name {label}", hint))
+    if replicas < 1:
+        problems.append((f"replicas is {replicas}", "use 1 or more"))
+    if spares < 0:
+        problems.append((f"spares is {spares}", "use 0 or more"))
+    if problems:
+        raise SpecError(problems)

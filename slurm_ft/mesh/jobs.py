@@ -26,7 +26,9 @@ from slurm_ft.mesh.lifetime import holder
 from slurm_ft.mesh.lifetime.own_job import OwnJob
 from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.mesh.lifetime.tether import Tether
-from slurm_ft.mesh.repeating import repeating
+from slurm_ft.mesh.program_parent import claim, claim_file
+from slurm_ft.mesh.program_requeue import ProgramRequeue
+from slurm_ft.mesh.successor import start_successors
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.text import plural
 from slurm_ft.run_folder.paths import RunPaths
@@ -97,7 +99,7 @@ class RunClient:
         try:
             allocation = replace(self._allocation(), runs=self.runs, is_repeatable=self.is_repeatable)
             repeats = self.is_repeatable and not self.local_nodes
-            with repeating(allocation) if repeats else contextlib.nullcontext(), allocation:
+            with _repeating(allocation) if repeats else contextlib.nullcontext(), allocation:
                 return self.function(allocation, *self.args)
         except Stopped:  # submitit records only an Exception as the job's result
             raise RunFailed("the job was cancelled or has reached its time limit") from None
@@ -126,6 +128,29 @@ class RunClient:
         with contextlib.suppress(OSError):
             placeholder.submitted.unlink()
             placeholder.root.rmdir()
+
+
+@contextlib.contextmanager
+def _repeating(allocation: Allocation) -> Iterator[None]:
+    """Has the program in the block called again: after the loss of its node, or if a training needs another job.
+
+    Use it in the main thread. Raises SystemExit, which leaves submitit no result, if the job is requeued.
+    """
+    folder = Path(os.environ["SUBMITIT_FOLDER"])
+    tether = Tether(allocation.address, folder)
+    succession = claim_file(folder, os.getppid())
+    start_successors(allocation, tether.client, succession)
+    if env.LOST_NODES in os.environ:
+        await_ends(stop_meshes_of_job(EXIT_TRY_AGAIN, CLIENT_IS_GONE))
+    requeue = ProgramRequeue(allocation)
+    try:
+        yield
+    finally:
+        requeue.on_program_ended()
+        while not claim(succession):  # this node was only cut off, and its exit would end the successor's job
+            signal.pause()
+        if requeue.requeue_if_unfinished():
+            raise SystemExit(EXIT_TRY_AGAIN)
 
 
 def launch_locally(client: RunClient, nodes: int) -> Any:

@@ -12,8 +12,8 @@ import time
 from slurm_ft.core.save_interval import SaveInterval, parse_interval
 from slurm_ft.core.saves import PendingSave
 from slurm_ft.errors import RunFailed, SlurmFTError, UsageError
-from slurm_ft.monarch import rank_reports
-from slurm_ft.monarch.rank_reports import ProgramCheckpoint
+from slurm_ft.monarch import rank
+from slurm_ft.monarch.rank import ProgramCheckpoint
 from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
 from slurm_ft.train.recovery.last_save import LastSave, last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
@@ -43,7 +43,7 @@ class ProgramCheckpoints:
         self._last_step = resumed.step if resumed else None
         self._is_finite = True
         self._answered: str | None = None  # the ID of a request
-        slots.send_at_each_start(rank_reports.accept_requests, slots.runtime.tether.client, every, keep)
+        slots.send_at_each_start(rank.accept_save_requests, slots.runtime.tether.client, every, keep)
 
     @property
     def request(self) -> PendingSave | None:
@@ -81,7 +81,7 @@ class ProgramCheckpoints:
         reporters = self._reporters(checkpoint, request)
         if reporters:
             with contextlib.suppress(SlurmFTError, TimeoutError):  # retention spares files older than this report
-                reporters[0]._call(rank_reports.begin, checkpoint).get(BEGIN_TIMEOUT)
+                reporters[0]._call(rank.begin_checkpoint, checkpoint).get(BEGIN_TIMEOUT)
         try:
             path = self._write(step) or ""
         except Exception as error:
@@ -127,13 +127,13 @@ class ProgramCheckpoints:
             return
         for slot in reporters:
             if checkpoint.is_requested and slot is not writer:
-                slot._send(rank_reports.leave_to_others, checkpoint)
+                slot._send(rank.leave_checkpoint_to_others, checkpoint)
 
 
 def _finish_through_any(slots: list[Slot], checkpoint: ProgramCheckpoint, path: str, error: str) -> Slot | None:
     """Sends the result to one slot after the other. Returns the first that responds, which counts as the writer."""
     for slot in slots:
         with contextlib.suppress(SlurmFTError):
-            slot._call(rank_reports.finish, checkpoint, path, error).get()
+            slot._call(rank.finish_checkpoint, checkpoint, path, error).get()
             return slot
     return None

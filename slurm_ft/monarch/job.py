@@ -17,10 +17,9 @@ from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Allocation
 from slurm_ft.mesh.calls.runtime import STOP_GRACE, outcome_of
 from slurm_ft.mesh.transport.sockets import PEER_TIMEOUT_MS
-from slurm_ft.monarch import rank, rank_reports
+from slurm_ft.monarch import rank
 from slurm_ft.monarch.checkpoints import ProgramCheckpoints
-from slurm_ft.monarch.run import default_folder, start_ranks
-from slurm_ft.monarch.sigterm import DelayedSigterm
+from slurm_ft.monarch.run import DelayedSigterm, default_folder, start_ranks
 from slurm_ft.monarch.slots import CLOSED, JobEnded, Slot, Slots, cause_of
 from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER, copy_authority, prepare_client, url
 from slurm_ft.run_folder.paths import RunPaths
@@ -242,7 +241,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         end = slots.end()  # read first, so that the save request of a stop is never missed
         loss = None if loss is None else float(loss)
         for slot in slots.record_step(int(step)):
-            slot._send(rank_reports.report, int(step), loss, total_steps)
+            slot._send(rank.report_step, int(step), loss, total_steps)
         if self._checkpoints and not slots.runtime.stopped:
             self._checkpoints.at_step(int(step), loss)
         if end:
@@ -302,7 +301,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
         monarch.actor.unhandled_fault_hook = on_fault
         if self._checkpoints:
-            slots.send_at_each_start(rank_reports.refuse_requests, slots.runtime.tether.client)
+            slots.send_at_each_start(rank.refuse_save_requests, slots.runtime.tether.client)
         slots.shut_down()
 
     def __enter__(self) -> SlurmFTJob:

@@ -2,12 +2,15 @@
 
 The rank runs the worker loop as its child, and fails with it. `start` and `watch` occupy the main thread, so the other
 functions are async. An `address` names the loop that a call is meant for, because it may reach a restarted rank.
+
+It also passes the program's steps and checkpoints on to the controller.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import select
 import signal
@@ -15,19 +18,23 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from slurm_ft import env
+from slurm_ft.mesh.client_port import Client
+from slurm_ft.mesh.lifetime import holder
 from slurm_ft.mesh.worker_context import context
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import ecc_error
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.stopping import sigterm
+from slurm_ft.train.runtime.stopping import pause, sigterm
 from slurm_ft.util import aio, procfs
 from slurm_ft.util.processes import die_with_parent
 
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import CallError
+
 
 START_TIMEOUT = 600.0
 STOP_GRACE = 20.0
@@ -178,3 +185,81 @@ async def note_actor_failure(address: str, text: str) -> bool:
 
     asyncio.get_running_loop().call_later(WARNING_DELAY, warn)
     return True
+
+
+class ProgramCheckpoint(NamedTuple):
+    """A checkpoint of the program. If it `is_requested`, it has the ID of the request."""
+
+    id: str
+    step: int
+    is_requested: bool
+
+    def pending(self) -> PendingCheckpoint:
+        return PendingCheckpoint(self.id, self.step, own=not self.is_requested, final=False, removable=True)
+
+
+class _SaveRequests:
+    """Refuses save requests once the client is gone, so that the run does not wait for them.
+
+    Until then it only notes them: the client reads the requests from the run's events.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._latest = ""
+        self._has_client = True
+        threading.Thread(target=self._await_loss, args=(client,), name="slurm-ft-client", daemon=True).start()
+
+    def receive(self, command: Mapping[str, Any]) -> None:
+        if not command.get("periodic"):
+            self._latest = command["id"]
+            self._refuse_without_client()
+
+    def _await_loss(self, client: Client) -> None:
+        holder.hold(client, os.environ.get("SLURM_JOB_ID", ""))
+        self.refuse()
+
+    def refuse(self) -> None:
+        self._has_client = False
+        self._refuse_without_client()
+
+    def _refuse_without_client(self) -> None:
+        if self._latest and self._latest not in _answered and not self._has_client:
+            checkpoint = ProgramCheckpoint(self._latest, progress.latest.get("step", 0), is_requested=True)
+            checkpoint.pending().finish(wrote=False)
+
+
+_requests_of = functools.cache(_SaveRequests)
+_answered: set[str] = set()
+
+
+async def accept_save_requests(client: Client, every: str, keep: int) -> None:
+    """Tells the controller that the program can save."""
+    progress.COMMANDS["save"] = _requests_of(client).receive
+    pause.announce(pause.CHECKPOINT)
+    progress.send("can_save", every=every, keep=keep)
+
+
+async def refuse_save_requests(client: Client) -> None:
+    """Makes this rank decline save requests, because the program is closing the job."""
+    _requests_of(client).refuse()
+
+
+async def report_step(step: int, loss: float | None, total_steps: int | None) -> None:
+    progress.report(step, loss, total_steps=total_steps)
+
+
+async def begin_checkpoint(checkpoint: ProgramCheckpoint) -> None:
+    """Reports that the program is about to write a checkpoint."""
+    checkpoint.pending().announce()
+
+
+async def finish_checkpoint(checkpoint: ProgramCheckpoint, path: str, error: str) -> None:
+    """Reports the result of a checkpoint, with this rank as its writer."""
+    _answered.add(checkpoint.id)
+    await asyncio.to_thread(checkpoint.pending().finish, path, wrote=not error, error=error)
+
+
+async def leave_checkpoint_to_others(checkpoint: ProgramCheckpoint) -> None:
+    """Answers a save request whose result another rank has reported."""
+    _answered.add(checkpoint.id)
+    checkpoint.pending().finish(wrote=False)

@@ -14,8 +14,7 @@ from slurm_ft.core.protection import lines_of
 from slurm_ft.core.roles import role_of
 from slurm_ft.core.state import Failure, Replica, with_node_names
 from slurm_ft.observe import story
-from slurm_ft.observe.event_context import EventContext
-from slurm_ft.observe.event_messages import EventMessages
+from slurm_ft.observe.event_messages import EventContext, EventMessages
 from slurm_ft.observe.event_text import describe_start
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger

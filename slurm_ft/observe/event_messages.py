@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 
 from slurm_ft.core.commits import from_record
-from slurm_ft.core.events import Event, Kind, get_float, get_int
-from slurm_ft.core.state import State
-from slurm_ft.observe.event_context import EventContext, RateLimit
+from slurm_ft.core.events import Event, Kind, get_float, get_int, occurred_at
+from slurm_ft.core.state import RunState, State
+from slurm_ft.core.transitions import observe
 from slurm_ft.observe.event_text import (
     FORMATTERS,
     Data,
@@ -18,13 +20,69 @@ from slurm_ft.observe.event_text import (
     describe_run_end,
     describe_save,
 )
-from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.incident_tracker import IncidentTracker
+from slurm_ft.observe.ledger import MALFORMED, Ledger
 from slurm_ft.observe.lost_updates import LostUpdateCounter, LostUpdates
 from slurm_ft.observe.pace import StepPace
 from slurm_ft.observe.text import plural
 
+REPEAT_INTERVAL = 10.0
+"""The seconds between two lines for an event that keeps recurring."""
 AFTERMATH = 60.0
 """For this many seconds after a failure is detected, it explains why the other replicas have lost a peer."""
+
+
+class EventContext:
+    """The run as of the latest event.
+
+    Attributes:
+        state: The run's state. It has no replicas if the events begin in the middle of a job.
+        replica_count: The number of replicas, which may be known without the state. 0 if it is unknown.
+        roles: Likewise, the role of each replica of a Monarch job.
+        incidents: The incidents since the last RUN_STARTED.
+        nodes: The Kubernetes node of each pod.
+        is_protected: What the last statement of protection has said.
+    """
+
+    def __init__(self) -> None:
+        self.state = RunState()
+        self.replica_count = 0
+        self.roles: tuple[str, ...] = ()
+        self.incidents = IncidentTracker()
+        self.nodes: dict[str, str] = {}
+        self.is_protected = False
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.RUN_STARTED:
+            self.incidents = IncidentTracker()
+        elif event.kind is Kind.HOST_PLACED:
+            self.nodes[str(event.data.get("host"))] = str(event.data.get("node"))
+        elif event.kind is Kind.PROTECTION:
+            self.is_protected = bool(event.data.get("protected"))
+
+        before = self.state
+        with contextlib.suppress(*MALFORMED):
+            self.state = observe(before, event)
+            self.incidents.add(before, event, self.state, occurred_at(event), ())
+        if self.state.replicas:
+            self.replica_count = len(self.state.replicas)
+        if self.state.roles:
+            self.roles = self.state.roles
+
+
+class RateLimit:
+    """Limits the events of each kind to one per REPEAT_INTERVAL."""
+
+    def __init__(self) -> None:
+        self._admitted_at: dict[tuple[Kind, int | None], float] = {}
+
+    def admit(self, event: Event, group: int | None) -> bool:
+        """Returns whether the event may be shown, and if so, counts it. Each replica or other `group` has a limit."""
+        key = (event.kind, group)
+        if event.t - self._admitted_at.get(key, -math.inf) < REPEAT_INTERVAL:
+            return False
+        self._admitted_at[key] = event.t
+        return True
 
 
 class EventMessages:

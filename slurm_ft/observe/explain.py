@@ -16,7 +16,7 @@ from slurm_ft.core.roles import with_role
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import jit, story, text
+from slurm_ft.observe import results, story, text
 from slurm_ft.observe.advice import advise, after_missed_job, same_run_dir
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
@@ -223,7 +223,9 @@ def _replica_details(explained: list[Explained], status: RunStatus, ledger: Ledg
     details = []
     if has_several or is_in_job:
         details += [_state_line(item, has_several) for item in explained]
-    details += [jit.line(item.jit_checkpoint, has_several) for item in explained if item.jit_checkpoint]
+    details += [
+        results.jit_checkpoint_line(item.jit_checkpoint, has_several) for item in explained if item.jit_checkpoint
+    ]
     if has_several and status.weights_equal_at is not None:
         details.append(f"all replicas had the same weights at sync step {status.weights_equal_at}")
     return details
@@ -276,7 +278,7 @@ def _replica_json(item: Explained) -> dict[str, Any]:
         fields["role"] = item.role
     fields.update(state=item.state, reason=item.reason, next=item.next, first_failure=failure_json(item.failure))
     if item.jit_checkpoint:
-        fields["jit_checkpoint"] = jit.to_json(item.jit_checkpoint)
+        fields["jit_checkpoint"] = results.jit_checkpoint_json(item.jit_checkpoint)
     return fields
 
 

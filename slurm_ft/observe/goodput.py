@@ -11,11 +11,10 @@ the job's last event.
 `Goodput` describes the other categories. The segments of one replica (segments.py) never overlap and lie within a
 window, so the categories add up to `possible`. Goodput does not measure speed: if every step is slow, so is the median.
 
-`lost` and `away` are the cost of failures. What a stop, a time limit or a move has cost is `planned` instead
-(planned.py).
+`lost` and `away` are the cost of failures. What a stop, a time limit or a move has cost is `planned` instead.
 
 A step that is under way at a failure, a retry or a rejoin has stalled for as long as it exceeds the median, and that
-time is lost (delays.py). A slow step at any other time is not a cost of failures.
+time is lost. A slow step at any other time is not a cost of failures.
 
 Runs without torchft are measured by their progress reports. If there are none, successful and running attempts count as
 useful, and a failed attempt counts up to the checkpoint from which the next one resumed. A snapshot's age is not
@@ -27,16 +26,21 @@ constant global batch, the survivors do more work in each step, so a stall begin
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
-from slurm_ft.observe.delays import measure_delays
+from slurm_ft.core.commits import WAIT_FACTOR
+from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.planned import PlannedRestarts, Window
-from slurm_ft.observe.segments import Basis, SegmentCounter, first_activity
+from slurm_ft.observe.segments import Basis, PlannedRestarts, Segment, SegmentCounter, Window, first_activity
 from slurm_ft.observe.sessions import SessionLedger
+
+MIN_SAMPLES = 5
+"""The minimum number of steps for a median step time."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +113,7 @@ def measure(ledger: Ledger) -> Goodput:
     segments = counter.segments
     incidents = ledger.incidents.all if basis == "commits" else []
     has_constant_batch = bool(jobs and jobs[-1].session.exact_data)
-    delays = measure_delays(segments, incidents, has_constant_batch)
+    delays = _measure_delays(segments, incidents, has_constant_batch)
     total = sum(count * segment.seconds for segment, count in segments.items())
     kept = sum(count * segment.fresh * segment.seconds for segment, count in segments.items())
     kept -= delays.stalled_in_kept
@@ -190,3 +194,91 @@ def _startup_and_shutdown(began: float | None, jobs: Sequence[_MeasuredJob]) -> 
     if last.session.ended is None or last.session.code != 0:
         return startup, None
     return startup, max(0.0, last.session.ended - last.window.end)
+
+
+@dataclass
+class Delays:
+    """Delays in replica-seconds.
+
+    Attributes:
+        waiting: Those of kept steps that no failure explains.
+        stalled: Those of healthy replicas that a failure or a heal has caused.
+        stalled_in_kept: The stalls in steps that were kept.
+    """
+
+    waiting: float = 0.0
+    stalled: float = 0.0
+    stalled_in_kept: float = 0.0
+
+
+def _measure_delays(segments: Mapping[Segment, int], incidents: Iterable[Incident], has_constant_batch: bool) -> Delays:
+    """Compares the counted segments with the median step time. Only `incidents` and failed votes can cause stalls."""
+    delays = Delays()
+    median = _median_step_time(segments)
+    if median is None:
+        return delays
+    disturbances = _Disturbances(incidents, step_seconds=median)
+    exposure = {segment: disturbances.exposure(segment) for segment in segments if segment.units}
+    undisturbed = {segment: segments[segment] for segment, exposed in exposure.items() if not exposed}
+    if undisturbed_median := _median_step_time(undisturbed):
+        median = undisturbed_median
+    # With a constant global batch, the survivors take longer because they do more.
+    usual = WAIT_FACTOR * median if has_constant_batch else median
+
+    for segment, exposed in exposure.items():
+        count = segments[segment]
+        stall = min(exposed, max(0.0, segment.seconds - usual * segment.units))
+        if segment.weight or segment.fresh:  # otherwise it is the replica's own hang
+            delays.stalled += count * (1 - segment.planned) * stall
+        delays.stalled_in_kept += count * segment.fresh * stall
+        if segment.weight:
+            excess = max(segment.waited, segment.seconds - WAIT_FACTOR * median * segment.units)
+            delays.waiting += count * segment.fresh * max(0.0, excess - stall)
+    return delays
+
+
+def _median_step_time(segments: Mapping[Segment, int]) -> float | None:
+    """Returns the median step time in seconds, or None if there are too few samples."""
+    steps = ((segment, count) for segment, count in segments.items() if segment.units and segment.fresh)
+    step_times = sorted(
+        ((segment.seconds - segment.waited) / segment.units, count * segment.weight) for segment, count in steps
+    )
+    ends = list(accumulate(weight for _, weight in step_times))
+    if not ends or ends[-1] < MIN_SAMPLES:
+        return None
+    # A weighted median: each step time counts as often as its weight says.
+    total_weight = ends[-1]
+    low, _ = step_times[bisect_right(ends, (total_weight - 1) // 2)]
+    high, _ = step_times[bisect_right(ends, total_weight // 2)]
+    return (low + high) / 2
+
+
+class _Disturbances:
+    """The periods in which survivors may stall."""
+
+    def __init__(self, incidents: Iterable[Incident], step_seconds: float) -> None:
+        periods = sorted(period for incident in incidents for period in _periods_of(incident, step_seconds))
+        self._starts = [start for start, _ in periods]
+        self._ends = list(accumulate((end for _, end in periods), max))  # a running maximum, so that it is sorted
+
+    def exposure(self, segment: Segment) -> float:
+        """Returns the most seconds by which failures can have delayed a segment."""
+        if segment.has_failed:
+            return segment.seconds
+        index = bisect_left(self._ends, segment.start)
+        if index == len(self._ends):
+            return 0.0
+        end = min(segment.end, self._ends[index]) if segment.is_batch else segment.end
+        return max(0.0, end - max(segment.start, self._starts[index]))
+
+
+def _periods_of(incident: Incident, step_seconds: float) -> Iterator[tuple[float, float]]:
+    """Yields the start and end of two periods: until a failure is detected, and while its replica rejoins.
+
+    They include the next step, in which the survivors notice the failure, or a healed replica may still compile.
+    """
+    stages = incident.stages
+    yield incident.failed, incident.failed + stages.get("detected", 0.0) + step_seconds
+    rejoins = [stages[name] for name in ("head", "imported", "joined", "committed") if name in stages]
+    if rejoins:
+        yield incident.failed + min(rejoins), incident.failed + max(stages.values()) + step_seconds

@@ -20,17 +20,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import EXIT_DONE, RunFolderError
+from slurm_ft.errors import EXIT_DONE, RunFailed, RunFolderError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import liveness, runs
+from slurm_ft.observe import liveness, runs, text
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.runs import QUERY_TIMEOUT
 from slurm_ft.observe.status import STALE_SECONDS, MissedJob, RunStatus, with_jobs
 from slurm_ft.run_folder.lease import renewed_at
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
 from slurm_ft.slurm.views import QueuedJob, Unreachable
@@ -252,6 +253,40 @@ def was_cancelled(paths: RunPaths, status: RunStatus) -> bool:
     """Returns whether Slurm reports the run's job as cancelled."""
     view = _query_job(job_of(paths, status))
     return view is not None and view.state.cancelled
+
+
+def diagnose(paths: RunPaths, job_id: str, since: int, slurm: SlurmClient | None) -> RunFailed:
+    """Returns the error to show. The job's events begin at byte `since`; `slurm` is None for a local run."""
+    started = liveness.session_start(paths, since) is not None
+    if slurm is None:
+        cause = "its head process was killed or has crashed"
+        logs = [paths.head_log, paths.controller_log]
+    else:
+        cause = _cause(slurm, job_id)
+        logs = slurm.log_files(job_id)
+    what = "ended before its run finished" if started else "ended before its run started"
+    lines = [f"job {job_id} {what}: {cause}"]
+    lines += [line for log in logs for line in _excerpt(log)]
+    if started:
+        hint = f"see `slurm-ft explain {paths.root}`; submit again with --run-dir {paths.root} to resume"
+    else:
+        hint = "" if logs else f"the job's log is its --output file, or .submitit/{job_id}_0_log.err in the runs folder"
+    return RunFailed("\n".join(lines), hint)
+
+
+def _cause(slurm: SlurmClient, job_id: str) -> str:
+    view = slurm.job(job_id)
+    if isinstance(view, JobView):
+        state = f"{view.state.state.name} on {view.nodelist}" if view.nodelist else view.state.state.name
+        return f"{state} ({view.end_reason})" if view.end_reason else state
+    why = "no longer lists it" if isinstance(view, Unknown) else f"did not respond ({view.reason})"
+    return f"Slurm {why}; `sacct -j {job_id}` shows its state"
+
+
+def _excerpt(log: Path) -> list[str]:
+    if lines := tail(log).splitlines():
+        return [f"log: {log}", *(f"    {text.clean(line)}" for line in lines)]
+    return [f"log: {log} ({'empty' if os.path.exists(log) else 'not created, or not visible from this node'})"]
 
 
 class JobWatch:

@@ -1,4 +1,4 @@
-"""Finds, prints and follows the logs of ranks.
+"""Finds, prints and follows the logs of ranks, and extracts their stack dumps.
 
 Logs are handled as bytes because ranks may write invalid UTF-8. Only complete lines are printed until a log ends, so
 the output of different ranks never mixes within a line. When several logs are shown, each line starts with its replica
@@ -20,12 +20,22 @@ from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.observe.text import selected
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import lookup
+from slurm_ft.util.files import read_log
 
 TARGET = re.compile(r"(?P<replicas>[\d,-]+)(?:/(?P<rank>\d{1,6}))?")
 POLL_SECONDS = 0.2
 BLOCK = 1 << 16
 MAX_LINE_BYTES = 1 << 20
 """Longer lines are split, because a progress bar may never write a newline."""
+NO_STACKS = (
+    "No stack dumps found. Ranks write one when slurm-ft detects a hang or when",
+    "the Python interpreter crashes.",
+    "",
+    "For a rank's current stack, run this on its node: py-spy dump --pid PID",
+)
+STACK_HEADER = re.compile(r"(Current thread|Thread) (0x)?[0-9a-f]+ .*|Process \d+: .*|Python v\d.*")
+"""Matches the header of a thread or process in the output of faulthandler and py-spy."""
+STACK_SEARCH_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -239,3 +249,36 @@ def follow(
         if last:
             return
         wait(POLL_SECONDS)
+
+
+def newest_stacks(paths: RunPaths, replica: int) -> list[str]:
+    """Returns the latest stack dump of each of a replica's ranks, each under a heading."""
+    own_logs = [log for log in available(paths) if log.replica == replica]
+    by_rank: dict[int, list[str]] = {}
+    for log in reversed(own_logs):
+        if log.rank in by_rank:
+            continue
+        dump = last_stacks(read_log(log.path, -STACK_SEARCH_BYTES).splitlines())
+        if dump:
+            by_rank[log.rank] = [f"rank {log.rank}, attempt {log.attempt}:", *dump, ""]
+    return [line for rank in sorted(by_rank) for line in by_rank[rank]]
+
+
+def last_stacks(lines: Sequence[str]) -> list[str]:
+    """Returns the last stack dump in `lines`, or an empty list."""
+    dump: list[str] = []
+    is_in_dump = False
+    for line in lines:
+        if is_in_dump and continues_dump(line):
+            dump.append(line)
+        elif STACK_HEADER.fullmatch(line):
+            dump = [line]
+            is_in_dump = True
+        else:
+            is_in_dump = False
+    return dump
+
+
+def continues_dump(line: str) -> bool:
+    """Returns whether a line may be a part of a stack dump: a blank line, a frame or a header."""
+    return not line or line.startswith("  ") or STACK_HEADER.fullmatch(line) is not None

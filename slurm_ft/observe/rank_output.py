@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from slurm_ft.core.known_errors import LOST_CONTACT, RANK_PREFIX
 from slurm_ft.observe import logs
-from slurm_ft.observe.omissions import Omissions
+from slurm_ft.observe.logs import continues_dump
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.util.coherence import current_stat, open_shared
 
 MAX_LINE_BYTES = 1 << 14
@@ -23,6 +26,10 @@ BAR_INTERVAL = 30.0
 """Seconds between two lines that show an unfinished progress bar."""
 CURSOR_UP = b"\x1b[A"
 """Ends each update of a nested progress bar, which is drawn on a line of its own."""
+TRACEBACK = re.compile(rb"(\[rank\d+\]: ?)?Traceback \(most recent call last\):$")
+"""The first line of a traceback. It may follow a progress bar, which leaves its line open."""
+MAX_TRACEBACK_LINES = 1000
+RESUME = re.compile(r"slurm-ft: resuming from the ")
 
 
 @dataclass
@@ -110,10 +117,49 @@ class _Lines:
         return text + b"\n"
 
 
+class Omissions:
+    """Leaves out of one log what a rank prints because of a failure elsewhere, which an event tells in one line.
+
+    That is the traceback of a survivor, the stacks after a hang, and the source of a resume.
+    """
+
+    def __init__(self) -> None:
+        self._is_in_dump = False
+
+    def apply(self, lines: Iterable[bytes]) -> Iterator[bytes]:
+        """Yields the lines to keep. It holds none back for the next call, because a rank may never write more."""
+        traceback: list[bytes] = []  # held until its last line tells what the error was
+        for line in lines:
+            text = RANK_PREFIX.sub("", line.decode(errors="replace").rstrip("\n"))
+            if self._is_part_of_dump(text) or RESUME.match(text):
+                continue
+            is_frame = text.startswith(" ") and 0 < len(traceback) < MAX_TRACEBACK_LINES
+            if TRACEBACK.search(line) or is_frame:
+                traceback.append(line)
+                continue
+
+            if traceback and LOST_CONTACT.search(text):
+                progress_bar = TRACEBACK.sub(b"", traceback[0])
+                if progress_bar.strip():
+                    yield progress_bar
+            else:
+                yield from traceback
+                yield line
+            traceback = []
+        yield from traceback
+
+    def _is_part_of_dump(self, text: str) -> bool:
+        if text == STACKS_FOLLOW:
+            self._is_in_dump = True
+        elif self._is_in_dump:
+            self._is_in_dump = continues_dump(text)
+        return self._is_in_dump
+
+
 class RankOutput:
     """Reads the new lines of the logs that `target` selects. If it can match several, `labels` names each line's.
 
-    With `is_brief`, it leaves out what omissions.py describes.
+    With `is_brief`, it leaves out what `Omissions` describes.
     """
 
     def __init__(

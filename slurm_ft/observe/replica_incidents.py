@@ -1,23 +1,29 @@
-"""Opens and closes the incidents of single replicas: failures, aborted communication and being left out."""
+"""Opens and closes the incidents of single replicas: failures, aborted communication and being left out.
+
+A restarted replica has recovered at the first commit of its new attempt. If that attempt joins no quorum, its first
+progress suffices. If it need not report progress, the start of its ranks does.
+"""
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Sequence
 
 from slurm_ft.core import notes, root_cause
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.state import FINAL, Failure, Replica, RunState, State
+from slurm_ft.core.roles import ACTOR_FAILED, role_of
+from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Failure, Replica, RunState, State, with_node_names
 from slurm_ft.observe.incident_book import IncidentBook
-from slurm_ft.observe.incident_causes import set_cause
 from slurm_ft.observe.incidents import (
+    ACTOR_FAILURE,
     COMM_ABORT,
     LEFT_OUT,
     Incident,
     Vote,
 )
-from slurm_ft.observe.restart_timeline import Recovery, find_recovering_commit, record_restart
 from slurm_ft.observe.run_incidents import Failovers
 
 INJECTION_WINDOW = 600.0
@@ -44,6 +50,76 @@ class _Injections:
             del self._times[incident.replica]
 
 
+class _Recovery(enum.Enum):
+    """What an event shows about a restarted replica."""
+
+    PENDING = enum.auto()
+    COMMITTED = enum.auto()
+    RUNNING = enum.auto()
+    """It has recovered, and no commit is expected."""
+
+
+def _record_restart(
+    incident: Incident, event: Event, t: float, votes: Sequence[Vote], expects_progress: bool
+) -> _Recovery:
+    """Records an event of the replica of an open incident. Returns whether it shows a recovery."""
+    data = event.data
+    if event.kind is Kind.HOST_REPLACED:
+        has_own_node_returned = data.get("bad") == data.get("spare")
+        incident.restart_level = "" if has_own_node_returned else SPARE
+    elif event.kind is Kind.STEP_LAUNCHED and incident.restart_level != SPARE:
+        incident.restart_level = BY_STEP
+    elif event.kind is Kind.RANKS_STARTED and incident.relaunched_attempt is None:
+        _record_relaunch(incident, event, t)
+        if data.get("recovered") or not expects_progress:  # the processes of a mesh need not report progress
+            return _Recovery.RUNNING
+    elif incident.relaunched_attempt is not None and data.get("attempt") == incident.relaunched_attempt:
+        return _record_new_attempt(incident, event, t, votes)
+    return _Recovery.PENDING
+
+
+def _find_recovering_commit(incident: Incident, event: Event, votes: Sequence[Vote]) -> float | None:
+    """Returns the time of the commit among `votes` that ends an incident, judging by its time and not its attempt."""
+    needs_restart = incident.cause not in (COMM_ABORT, LEFT_OUT)
+    if needs_restart and event.kind is not Kind.COMMITS:
+        return None  # a single commit names its attempt, and is left to `_record_restart`
+    delay = incident.stages.get("relaunched", math.inf if needs_restart else 0.0)
+    since = incident.failed + delay
+    for vote in votes:
+        if incident.replica in vote.replicas and vote.commits.committed and vote.commits.began >= since:
+            return vote.commits.began
+    return None
+
+
+def _record_relaunch(incident: Incident, event: Event, t: float) -> None:
+    incident.relaunched_attempt = event.data.get("attempt")
+    if not incident.restart_level and event.data.get("rung") == IN_PLACE:
+        incident.restart_level = IN_PLACE
+    incident.record_stage("relaunched", t)
+
+
+def _record_new_attempt(incident: Incident, event: Event, t: float, votes: Sequence[Vote]) -> _Recovery:
+    """Records the stage that the restarted ranks have reached."""
+    data = event.data
+    if event.kind is Kind.PHASE and data.get("phase") in ("imported", "joined", *RESUMED):
+        stage = "healed" if data["phase"] in RESUMED else str(data["phase"])
+        incident.record_stage(stage, t)
+        if data.get("source"):  # the last source wins: outdated state from the keeper is replaced by a peer's
+            incident.source = str(data["source"])
+            incident.source_step = data.get("source_step")
+    elif event.kind is Kind.QUORUM:
+        incident.record_stage("joined", t)
+    elif votes and votes[0].commits.committed:
+        return _Recovery.COMMITTED
+    elif event.kind is Kind.PROGRESSED:
+        if not incident.source and data.get("source"):
+            incident.source = str(data["source"])
+        incident.record_stage("progressed", t)
+        if "joined" not in incident.stages:  # without a quorum there will be no commit
+            return _Recovery.RUNNING
+    return _Recovery.PENDING
+
+
 class ReplicaIncidents:
     """Follows the replicas' incidents."""
 
@@ -55,7 +131,7 @@ class ReplicaIncidents:
     def close_committed(self, event: Event, votes: Sequence[Vote]) -> None:
         """Closes the incidents whose replicas have committed again in `votes`."""
         for incident in self._book.open_incidents():
-            committed_at = find_recovering_commit(incident, event, votes)
+            committed_at = _find_recovering_commit(incident, event, votes)
             if committed_at:
                 self._book.close_at_commit(incident, committed_at)
                 self._injections.forget_survived(incident)
@@ -84,7 +160,7 @@ class ReplicaIncidents:
         if ongoing is None:
             self._open_without_failure(replica, event, state, t)
         elif ongoing.cause != COMM_ABORT:
-            recovery = record_restart(ongoing, event, t, votes, expects_progress)
+            recovery = _record_restart(ongoing, event, t, votes, expects_progress)
             self._close_if_recovered(ongoing, recovery, t)
 
         sign_of_recovery = Kind.PROGRESSED if expects_progress else Kind.RANKS_STARTED
@@ -108,10 +184,10 @@ class ReplicaIncidents:
         elif notes.topic(event) is notes.Topic.LEFT_OUT:
             self._book.open(_left_out(replica, event, t))
 
-    def _close_if_recovered(self, incident: Incident, recovery: Recovery, t: float) -> None:
-        if recovery is Recovery.COMMITTED:
+    def _close_if_recovered(self, incident: Incident, recovery: _Recovery, t: float) -> None:
+        if recovery is _Recovery.COMMITTED:
             self._book.close_at_commit(incident, t)
-        elif recovery is Recovery.RUNNING:
+        elif recovery is _Recovery.RUNNING:
             self._book.close(incident.replica, "healed")
 
     def _track_failure(self, failure: Failure, event: Event, replica: Replica, state: RunState, since: float) -> None:
@@ -119,7 +195,7 @@ class ReplicaIncidents:
         known = self._book.latest.get(replica.id)
         if known is not None and _is_revision(failure, known):
             if not failure.launch:  # otherwise it has the same cause, and another try has failed
-                set_cause(known, failure, event, replica, state)
+                _set_cause(known, failure, event, replica, state)
             return
         if _may_be_effect_of_stop(failure, state) and not event.data.get("injected"):
             return
@@ -128,7 +204,7 @@ class ReplicaIncidents:
         is_injected = self._injections.consume(replica.id, event.t)
         failed_at = self._failovers.start_of(failure, since)
         incident = Incident(replica.id, replica.attempt, failed_at, what="", cause="", injected=is_injected)
-        set_cause(incident, failure, event, replica, state)
+        _set_cause(incident, failure, event, replica, state)
         incident.record_stage("detected", event.t)
         self._book.open(incident)
 
@@ -182,3 +258,42 @@ def _outcome_of(replica: Replica) -> tuple[str, str]:
     if replica.reason_code is Reason.PEERS_FINISHED:
         return "finished", replica.why
     return "stopped", replica.why
+
+
+def _set_cause(incident: Incident, failure: Failure, event: Event, replica: Replica, state: RunState) -> None:
+    """Copies the latest version of a replica's failure into its incident."""
+    incident.consequence = failure.consequence
+    incident.explanation = with_node_names(failure.explanation, state.nodes)
+    is_same_cause = incident.failure is not None and incident.failure.what == failure.what
+    incident.failure = failure
+    if is_same_cause:
+        return
+    incident.what = with_node_names(failure.what, state.nodes)
+    incident.role = role_of(state.roles, replica.id)
+    incident.cause = _category(failure, incident.role, state)
+    incident.rank = failure.rank
+    incident.host = _failed_node(failure, event, replica, state)
+    if event.data.get("injected") is True and not event.data.get("requested"):
+        incident.injected = True
+    incident.log = failure.log
+    incident.traceback = failure.traceback
+
+
+def _category(failure: Failure, role: str, state: RunState) -> str:
+    if role and failure.what.startswith(ACTOR_FAILED):  # no process has exited
+        return ACTOR_FAILURE
+    if state.is_mesh and failure.lost_node:
+        return root_cause.NODE_LOST
+    return failure.category
+
+
+def _failed_node(failure: Failure, event: Event, replica: Replica, state: RunState) -> str:
+    """Returns the value of `Incident.host`: the node of a failure, under the name that an administrator would drain."""
+    host = failure.host or str(event.data.get("node", ""))
+    if not failure.launch:
+        if event.kind is Kind.STEP_ENDING:
+            stragglers = [name for name, slow in state.slow.items() if slow.until is None and name in replica.hosts]
+            host = stragglers[0] if stragglers else ""
+        elif not host and len(replica.hosts) == 1:
+            host = state.nodes.get(replica.hosts[0], "")
+    return state.nodes.get(host, host)

@@ -18,7 +18,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import jit, ledger, moves, results, runs, story, text, training, transfers
+from slurm_ft.observe import ledger, moves, results, runs, story, text, training, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -268,7 +268,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += _incident_section(with_shown_incidents(report, alive))
     output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)
-    output += jit.lines(report.jit_checkpoints, len(status.replicas) > 1)
+    output += results.jit_checkpoint_lines(report.jit_checkpoints, len(status.replicas) > 1)
     output += _goodput_lines(report)
     output += _time_lines(report)
     output += _skipped_lines(report)
@@ -430,7 +430,11 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         "incidents": [story.incident_json(incident) for incident in report.incidents],
         "moves": [moves.to_json(move) for move in report.moves],
         "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
-        **({"jit_checkpoints": list(map(jit.to_json, report.jit_checkpoints))} if report.jit_checkpoints else {}),
+        **(
+            {"jit_checkpoints": list(map(results.jit_checkpoint_json, report.jit_checkpoints))}
+            if report.jit_checkpoints
+            else {}
+        ),
         "goodput": {
             "percent": text.rounded(report.goodput.percent),
             "basis": report.goodput.basis,

@@ -1,18 +1,20 @@
-"""Formats the output of a run: its final model, or else its latest checkpoint."""
+"""Formats the output of a run: its final model, or else its latest checkpoint, and its just-in-time checkpoints."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from slurm_ft.core.checkpoints import SHARED, Checkpoint
-from slurm_ft.core.events import Event, get_int
+from slurm_ft.core.events import Event, get_int, get_number
+from slurm_ft.core.jit import is_in_storage
 from slurm_ft.core.state import Replica
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_jit, jit_caveat
 from slurm_ft.observe.ledger import Ledger
 
 MAX_LINES = 8
+MAX_JIT_LINES = 50
 
 
 def lines(results: Mapping[int, Checkpoint]) -> list[str]:
@@ -87,3 +89,29 @@ def to_json(results: Mapping[int, Checkpoint]) -> list[dict[str, Any]]:
         {"replica": None if owner == SHARED else owner, "step": c.step, "path": c.path, "model": c.model or None}
         for owner, c in results.items()
     ]
+
+
+def jit_checkpoint_line(event: Event, names_replica: bool) -> str:
+    replica = f"replica {event.replica}, " if names_replica else ""
+    return text.clean(f"{replica}attempt {event.data.get('attempt', '?')}: {describe_jit(event.data)}")
+
+
+def jit_checkpoint_lines(events: Sequence[Event], names_replica: bool) -> list[str]:
+    """Returns the report's section, with the latest checkpoints."""
+    if not events:
+        return []
+    complete = sum(is_in_storage(event.data) for event in events)
+    heading = f"just-in-time checkpoints: {complete} of {len(events)} complete"
+    return [heading, *(f"  {jit_checkpoint_line(event, names_replica)}" for event in events[-MAX_JIT_LINES:])]
+
+
+def jit_checkpoint_json(event: Event) -> dict[str, Any]:
+    return {
+        "replica": event.replica,
+        "ended": text.iso(event.t),
+        "complete": is_in_storage(event.data),
+        "in_memory": bool(event.data.get("in_memory")),
+        **{name: get_int(event.data, name) for name in ("attempt", "step", "bytes")},
+        "seconds": text.rounded(get_number(event.data, "seconds")),
+        "error": str(event.data.get("error", "")),
+    }

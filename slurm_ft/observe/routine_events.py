@@ -9,7 +9,7 @@ from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import SPARE, Replica, RunState, State
-from slurm_ft.observe.event_context import REPEAT_INTERVAL, EventContext, RateLimit
+from slurm_ft.observe.event_messages import REPEAT_INTERVAL, EventContext, RateLimit
 from slurm_ft.observe.event_text import Data, describe_lost_peer, describe_source
 from slurm_ft.observe.text import words
 

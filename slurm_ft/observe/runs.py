@@ -21,18 +21,25 @@ from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus, describe_queue, from_ledger, from_state, with_roles
-from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
 from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable, cluster_of
 from slurm_ft.util import lookup
-from slurm_ft.util.files import read_json
+from slurm_ft.util.files import read_json, read_log
 
 LAST = "last"
 MAX_SUGGESTIONS = 5
 QUERY_TIMEOUT = 5.0
 """A view is of use without Slurm's answer, so it does not wait as long as other commands."""
+LAUNCHING = "LAUNCHING"
+SRUN_MESSAGE = re.compile(
+    r"^srun: (?:Job \d+ step creation (?:temporarily|still) disabled, retrying \((.+)\)|Step created"
+    r"|StepId=\S+ (?:(queued)|started)$)",
+    re.M,
+)
+"""From Slurm 26.11 on, srun says `queued` and `started` if the resources are busy."""
+SRUN_LOG_BYTES = 1 << 16
 
 
 def is_run(folder: Path) -> bool:
@@ -254,6 +261,32 @@ def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     reasons = {row.id: row.reason for row in _from_events(ledger_of(paths), paths, now).replicas}
     rows = (row if row.reason else replace(row, reason=reasons.get(row.id, "")) for row in status.replicas)
     return replace(status, replicas=tuple(rows))
+
+
+def with_srun_reasons(status: RunStatus, paths: RunPaths) -> RunStatus:
+    """Uses srun's message as the reason of each replica that is waiting for its job step."""
+    rows = []
+    for row in status.replicas:
+        reason = _retry_reason(paths, row.id) if row.state == LAUNCHING else None
+        if reason:
+            row = replace(row, reason=f"waiting for Slurm to create the job step: {reason}")
+        rows.append(row)
+    return replace(status, replicas=tuple(rows))
+
+
+def _retry_reason(paths: RunPaths, replica: int) -> str | None:
+    """Returns why srun is retrying to create the replica's latest job step, or None if it is not retrying."""
+    logs = list(lookup.glob(paths.step_log(replica, 0).parent, "step_*.log"))
+    if not logs:
+        return None
+    newest = max(logs, key=lambda path: int(path.stem.partition("_")[2] or 0))
+    messages = SRUN_MESSAGE.findall(read_log(newest, -SRUN_LOG_BYTES))
+    if not messages:
+        return None
+    reason, queued = messages[-1]  # both are empty once the job step exists
+    if queued:
+        return "it is queued until its resources are free"
+    return str(reason) or None
 
 
 def _from_events(ledger: Ledger, paths: RunPaths, now: float) -> RunStatus:

@@ -112,6 +112,10 @@ class RunPaths:
     def step_log(self, replica: int, step: int) -> Path:
         return self.root / "replicas" / str(replica) / f"step_{step}.log"
 
+    def worker_log(self, index: int, incarnation: int) -> Path:
+        """Returns the log of a worker in a default mesh."""
+        return self.root / "logs" / f"{index}-{incarnation}.log"
+
     def replace_request(self, id: str) -> Path:
         return self.control / f"{id}.replace"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shutil
 import signal
@@ -11,20 +12,26 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, LaunchError
+from slurm_ft.controller.requests import InjectRequest
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, LaunchError, UsageError
 from slurm_ft.launch.base import Launcher
-from slurm_ft.mesh.actors import requests
-from slurm_ft.mesh.actors.paths import worker_log
 from slurm_ft.mesh.actors.recorder import MeshRecorder
 from slurm_ft.mesh.actors.run_files import RunFiles
 from slurm_ft.mesh.actors.supervisor import ActorSupervisor
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.runtime import STOP_GRACE, Runtime
-from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState
+from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState, ProcessState
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.transport.framing import Header
 from slurm_ft.mesh.transport.sockets import ClientSocket
 from slurm_ft.util.io_thread import IOThread
+from slurm_ft.wire.protocol import FaultRequest
+
+REMEDY = 'use `Allocation.processes(restart="replica")`'
+REQUEST_INTERVAL = 1.0
+SUPPORTED_FAULTS = ("kill", "term", "segv", "agent", "host", "partition")
+"""The others need a controller, or cause a hang, which only the timeout of a call can detect."""
 
 
 class ActorRuntime(Runtime):
@@ -61,7 +68,7 @@ class ActorRuntime(Runtime):
             self.mesh_state.socket = ClientSocket(self.mesh_state.paths, address, self._from_host)
             self.router.wait_up(started)
             self.supervisor.hosts.start(address)
-            self._tasks.spawn(requests.serve(self.mesh_state, self._files, self._history, self._on_stop_request))
+            self._tasks.spawn(_serve_requests(self.mesh_state, self._files, self._history, self._on_stop_request))
 
         try:
             self.loop.run(start())
@@ -72,7 +79,7 @@ class ActorRuntime(Runtime):
         self._stop_at_exit(True)
 
     def log_of(self, process: MeshProcess) -> Path:
-        return worker_log(self.mesh_state.paths.root, process.index, process.incarnation)
+        return self.mesh_state.paths.worker_log(process.index, process.incarnation)
 
     def _stop_in_background(self, code: int, why: str) -> None:
         threading.Thread(target=self.stop, args=(STOP_GRACE, code, why), name="slurm-ft-mesh-stop", daemon=True).start()
@@ -149,3 +156,38 @@ class ActorRuntime(Runtime):
             self.supervisor.on_up(slot, header)
         elif kind == "died":
             self.supervisor.on_died(slot, header)
+
+
+async def _serve_requests(
+    mesh_state: MeshState, files: RunFiles, history: MeshRecorder, stop: Callable[[], None]
+) -> None:
+    """Publishes the status, and answers `slurm-ft stop`, `cancel`, `save` and `inject`, until it is canceled."""
+    while True:
+        await files.publish(history.status())
+        if await files.is_stop_requested():
+            stop()
+        if await files.is_save_requested():
+            history.record(Kind.SAVE_ENDED, complete=False, why=f"only its own program can save this mesh; {REMEDY}")
+        for request in await files.injections():
+            fault = FaultRequest(id=request.id, rank=request.rank, kind=request.kind, seconds=request.seconds)
+            error = ""
+            try:
+                _inject(mesh_state, request)
+            except UsageError as refusal:
+                error = refusal.message
+            history.record(Kind.INJECTED, request.replica, **fault, error=error)
+        await asyncio.sleep(REQUEST_INTERVAL)
+
+
+def _inject(mesh_state: MeshState, request: InjectRequest) -> None:
+    """Sends a fault to the node of its rank. Raises UsageError if it cannot be injected."""
+    if request.kind not in SUPPORTED_FAULTS or request.replica is None:
+        raise UsageError(
+            f"a mesh does not support the fault `{request.kind}`; use one of {', '.join(SUPPORTED_FAULTS)}"
+        )
+    if request.replica not in range(mesh_state.replicas):
+        raise UsageError(f"there is no replica {request.replica}")
+    processes = mesh_state.processes_of_replica(request.replica)
+    if request.rank not in range(len(processes)) or processes[request.rank].state is not ProcessState.UP:
+        raise UsageError(f"rank {request.rank} of replica {request.replica} is not running")
+    mesh_state.send_command(processes[request.rank], "inject", fault=request.kind, seconds=request.seconds)

@@ -33,7 +33,6 @@ from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.preload import host_has_gpu, mesh_worker_steps
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.faults.inject import inject
-from slurm_ft.mesh.actors.paths import worker_log
 from slurm_ft.mesh.actors.worker_pool import ForkRequest, WorkerPool, WorkerProcess
 from slurm_ft.mesh.client_port import Client
 from slurm_ft.mesh.memory import MemoryHolder
@@ -136,7 +135,7 @@ class Host:
 
     def _fork_request(self, worker: WorkerProcess) -> ForkRequest:
         index = self._slot * self._per_host + worker.local
-        log = worker_log(self._paths.root, index, worker.incarnation)
+        log = self._paths.worker_log(index, worker.incarnation)
         return ForkRequest(self._worker_environment(worker, index), str(log), sorted(self._cpus[worker.local]))
 
     def _worker_environment(self, worker: WorkerProcess, index: int) -> dict[str, str]:

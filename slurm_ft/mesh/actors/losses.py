@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from slurm_ft.mesh.actors.host_steps import HostSteps
-from slurm_ft.mesh.actors.paths import worker_log
+from slurm_ft.mesh.actors.host_launcher import HostSteps
 from slurm_ft.mesh.actors.rank_reports import RankReports
 from slurm_ft.mesh.actors.recorder import MeshRecorder
 from slurm_ft.mesh.actors.transitions import Transitions
@@ -89,7 +88,7 @@ class Losses:
         first = lost[0]
         points = tuple(mesh_state.extent.point(process.index) for process in lost)
         host = mesh_state.slot_of(first).host
-        log_file = str(worker_log(mesh_state.paths.root, first.index, first.incarnation))
+        log_file = str(mesh_state.paths.worker_log(first.index, first.incarnation))
         exit_status = {"signal": -code} if code is not None and code < 0 else {"code": code}
         return MeshFailure(
             mesh_state.name, points, host, cause, kind=kind, incarnation=first.incarnation, log=log_file, **exit_status

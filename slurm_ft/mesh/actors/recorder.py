@@ -28,7 +28,6 @@ from slurm_ft.core.run_end import why_left_behind
 from slurm_ft.core.state import IN_PLACE, RANKS_RUN, Replica, State
 from slurm_ft.core.state_json import state_json
 from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN
-from slurm_ft.mesh.actors.paths import worker_log
 from slurm_ft.mesh.actors.run_files import RunFiles
 from slurm_ft.mesh.calls.state import TERMINAL_STATES, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.errors import MeshFailure
@@ -146,7 +145,7 @@ class MeshRecorder:
         )
         paths = self._mesh.paths
         for rank, process in enumerate(processes):
-            log = worker_log(paths.root, process.index, process.incarnation)
+            log = paths.worker_log(process.index, process.incarnation)
             self._files.thread.post(partial(_link, paths.rank_log(number, attempt, rank), log))
 
     def process_failed(self, process: MeshProcess, failure: MeshFailure, output: str) -> None:

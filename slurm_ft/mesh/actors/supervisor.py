@@ -3,8 +3,8 @@
 A recovery has three steps:
 
 1. losses.py fails the calls in flight.
-2. `_supervise` obtains a decision from recovery_chooser.py.
-3. restarts.py restarts what was lost, or giving_up.py abandons it.
+2. `_supervise` obtains a decision from `RecoveryChooser`.
+3. recoveries.py restarts what was lost, or gives it up.
 
 transitions.py has the state machine. host_launcher.py runs the job steps, and rank_reports.py follows the processes
 that train. Everything runs on the mesh's event loop.
@@ -21,17 +21,14 @@ from pathlib import Path
 
 from slurm_ft.core import known_errors
 from slurm_ft.launch.base import Launcher
-from slurm_ft.mesh.actors.giving_up import STATE_AFTER, GivingUp
-from slurm_ft.mesh.actors.host_launcher import HostLauncher
-from slurm_ft.mesh.actors.host_steps import HostSteps
+from slurm_ft.mesh.actors.host_launcher import HostLauncher, HostSteps
 from slurm_ft.mesh.actors.losses import Losses, processes_in
 from slurm_ft.mesh.actors.rank_reports import RankReports
 from slurm_ft.mesh.actors.recorder import MeshRecorder
-from slurm_ft.mesh.actors.recoveries import Recovery, RecoveryTasks
-from slurm_ft.mesh.actors.recovery_chooser import RecoveryChooser
-from slurm_ft.mesh.actors.restarts import Restarts
+from slurm_ft.mesh.actors.recoveries import STATE_AFTER, Recoveries
 from slurm_ft.mesh.actors.transitions import Transitions
 from slurm_ft.mesh.calls.router import CallRouter
+from slurm_ft.mesh.calls.runtime import run_handler
 from slurm_ft.mesh.calls.state import (
     TERMINAL_STATES,
     Handler,
@@ -40,7 +37,7 @@ from slurm_ft.mesh.calls.state import (
     MeshState,
     ProcessState,
 )
-from slurm_ft.mesh.decisions import Action, MeshLoss
+from slurm_ft.mesh.decisions import Action, Decision, MeshLoss, RestartRecord, decide, decide_from_handler
 from slurm_ft.mesh.errors import MeshFailure, TrainingFinished
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.transport.framing import Header
@@ -48,6 +45,79 @@ from slurm_ft.mesh.values import log
 from slurm_ft.util.processes import signal_name
 
 LOGGED_LINES = 3
+
+
+class _PendingRecovery:
+    """A recovery that waits for its decision. Meanwhile, its processes may fail again, or be restarted or given up.
+
+    When two failures overlap, the later one replaces the processes' failure, and only its recovery is executed.
+    """
+
+    def __init__(self, mesh_state: MeshState, loss: MeshLoss) -> None:
+        self._state = mesh_state
+        self._slot = mesh_state.slots[loss.slot]
+        self._slot_incarnation = self._slot.incarnation
+        self._processes = processes_in(mesh_state, loss)
+        self._incarnations = [process.incarnation for process in self._processes]
+        self._failures = [process.failure for process in self._processes]
+
+    def is_superseded(self) -> bool:
+        """Returns whether a stop, a restart or another failure has made this recovery obsolete."""
+        if self._state.stopping or self._slot.incarnation != self._slot_incarnation:
+            return True
+        was_restarted = self._incarnations != [process.incarnation for process in self._processes]
+        has_failed_again = self._failures != [process.failure for process in self._processes]
+        is_needed = any(process.state is ProcessState.RECOVERING for process in self._processes)
+        return was_restarted or has_failed_again or not is_needed
+
+
+class RecoveryChooser:
+    """Consults `handlers` (newest first), then the owner's `__supervise__`, and then the restart policy."""
+
+    def __init__(self, mesh_state: MeshState, history: MeshRecorder, owner: object) -> None:
+        self.handlers: list[Handler] = []
+        self._state = mesh_state
+        self._history = history
+        self._owner = owner
+
+    async def choose(self, loss: MeshLoss, failure: MeshFailure) -> Decision:
+        """Returns the first decision. The mesh's state may change while a handler runs."""
+        mesh_state = self._state
+        for handler in self._handlers_in_order():
+            result = await run_handler(handler, failure)
+            decision = decide_from_handler(
+                result, time.monotonic(), loss, mesh_state.restarts, mesh_state.policy, mesh_state.spare_count
+            )
+            if decision is not None:
+                return decision
+        return self._choose_by_policy(loss)
+
+    def _handlers_in_order(self) -> list[Handler]:
+        handlers = list(reversed(self.handlers))
+        owners_handler = getattr(self._owner, "__supervise__", None)
+        if owners_handler is not None:
+            handlers.append(owners_handler)
+        return handlers
+
+    def _choose_by_policy(self, loss: MeshLoss) -> Decision:
+        mesh_state = self._state
+        now = time.monotonic()
+        replica = self._replica_of(loss.slot)
+        if replica not in mesh_state.coupled:
+            return decide(now, loss, mesh_state.restarts, mesh_state.policy, mesh_state.spare_count)
+        # Chance decides which rank of a failing training exits first, so they share one budget.
+        shared = [_charge_to(loss, past) for past in mesh_state.restarts if self._replica_of(past.slot) == replica]
+        progressed = now - self._history.seconds_since_progress(replica)
+        return decide(now, loss, shared, mesh_state.policy, mesh_state.spare_count, progressed)
+
+    def _replica_of(self, slot_number: int) -> int:
+        return self._state.replica_of_slot(self._state.slots[slot_number])
+
+
+def _charge_to(loss: MeshLoss, restart: RestartRecord) -> RestartRecord:
+    """Returns an earlier restart as if it had been one of the process or node that has now failed."""
+    index = None if restart.index is None else loss.index
+    return replace(restart, slot=loss.slot, index=index)
 
 
 class ActorSupervisor:
@@ -80,10 +150,8 @@ class ActorSupervisor:
         self.chooser = RecoveryChooser(mesh_state, history, owner)
         self._transitions = Transitions(mesh_state)
         self._losses = Losses(mesh_state, self._transitions, router, history, steps, self.ranks, self._on_host_lost)
-        self._giving_up = GivingUp(mesh_state, self._transitions, self._losses, router, history, steps, fault_hook)
-        self._recoveries = RecoveryTasks(mesh_state.name, steps, self._giving_up)
-        self._restarts = Restarts(
-            mesh_state, self._transitions, self._losses, history, steps, self.hosts, self._recoveries
+        self._recoveries = Recoveries(
+            mesh_state, self._transitions, self._losses, router, history, steps, self.hosts, fault_hook
         )
 
     async def await_handlers(self, timeout: float) -> None:
@@ -103,7 +171,7 @@ class ActorSupervisor:
     def restart(self, region: Region) -> None:
         """Restarts the processes of `region` at the user's request, including failed and removed ones."""
         for index in region:
-            self._restarts.on_request(self._state.processes[index])
+            self._recoveries.restart_on_request(self._state.processes[index])
 
     # Messages from host processes.
 
@@ -138,7 +206,7 @@ class ActorSupervisor:
             return
         if self._transitions.is_killed_for_restart(process):
             self._transitions.reap(process)
-            self._restarts.execute(MeshLoss(slot.number, process.index), Action.RESTART)
+            self._recoveries.restart(MeshLoss(slot.number, process.index), Action.RESTART)
         else:
             self._on_process_lost(slot, process, header["code"])
 
@@ -174,7 +242,7 @@ class ActorSupervisor:
         self._transitions.lose_host(slot)
         affected = processes_in(self._state, loss)
         if not affected:
-            self._giving_up.release_host(slot, ProcessState.REMOVED)
+            self._recoveries.release_host(slot, ProcessState.REMOVED)
             return
         silence = time.monotonic() - slot.last_seen if silent else None
         self._history.host_failed(slot, cause, silence)
@@ -188,7 +256,7 @@ class ActorSupervisor:
 
         `output` is the end of the failed process's log.
         """
-        recovery = Recovery(self._state, loss)
+        recovery = _PendingRecovery(self._state, loss)
         log.warning("%s", failure.report())
         if last_lines := output.strip().splitlines()[-LOGGED_LINES:]:
             log.warning("%s ends with:\n  %s", failure.log, "\n  ".join(last_lines))
@@ -204,7 +272,7 @@ class ActorSupervisor:
             return
         log.warning("mesh %s: %s: %s", self._state.name, decision.action, decision.why)
         if decision.action in STATE_AFTER:
-            self._giving_up.execute(loss, decision.action)
+            self._recoveries.give_up(loss, decision.action)
         else:
             self._state.restarts.append(decision.record(time.monotonic(), loss))
-            self._restarts.execute(loss, decision.action)
+            self._recoveries.restart(loss, decision.action)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import atexit
+import concurrent.futures
 import ctypes
 import os
 import signal
@@ -23,12 +24,15 @@ from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, STOP_CODES, UsageError
 from slurm_ft.mesh.calls.call import Call
 from slurm_ft.mesh.calls.router import CallRouter
 from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState
+from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.lifetime.tether import Tether
 from slurm_ft.mesh.values import log
-from slurm_ft.util.aio import Tasks
+from slurm_ft.util.aio import Tasks, wait_for
 
 R = TypeVar("R")
+HANDLER_TIMEOUT = 60.0
+"""Seconds after which recovery continues without a failure handler's result."""
 
 
 class LoopThread:
@@ -169,6 +173,26 @@ class Runtime(abc.ABC):
             _running.add(self)
         else:
             _running.discard(self)
+
+
+async def run_handler(handler: Handler, failure: MeshFailure) -> object:
+    """Runs a user's handler in a new thread and returns its result, or None if it raises or times out."""
+    future: concurrent.futures.Future[object] = concurrent.futures.Future()
+
+    def run() -> None:
+        result: object = None
+        try:
+            result = handler(failure)
+        except Exception:
+            log.exception("a failure handler raised an exception")
+        future.set_result(result)
+
+    threading.Thread(target=run, name="slurm-ft-handler", daemon=True).start()
+    try:
+        return await wait_for(asyncio.shield(asyncio.wrap_future(future)), HANDLER_TIMEOUT)
+    except TimeoutError:
+        log.error("a failure handler did not return within %g s", HANDLER_TIMEOUT)
+        return None
 
 
 class Stopped(SystemExit):

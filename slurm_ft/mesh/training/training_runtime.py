@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -25,12 +26,12 @@ from typing import Any
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.mesh.calls.call import Call
-from slurm_ft.mesh.calls.handlers import run_handler
-from slurm_ft.mesh.calls.runtime import Runtime
-from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState
+from slurm_ft.mesh.calls.runtime import Runtime, run_handler
+from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState, ProcessState
 from slurm_ft.mesh.decisions import Action
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
+from slurm_ft.mesh.lifetime.stop_requests import request_stop
 from slurm_ft.mesh.lifetime.tether import Tether
 from slurm_ft.mesh.training.outcomes import (
     Outcome,
@@ -40,9 +41,8 @@ from slurm_ft.mesh.training.outcomes import (
     outcome_to_request,
     was_intended,
 )
-from slurm_ft.mesh.training.replica_tracker import ReplicaTracker
-from slurm_ft.mesh.training.run_stopper import RunStopper
-from slurm_ft.mesh.training.run_watcher import RunWatcher
+from slurm_ft.mesh.training.replica_tracker import HAS_WORKERS, ReplicaTracker
+from slurm_ft.mesh.training.run_watcher import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, RunWatcher
 from slurm_ft.mesh.training.training_run import TrainingRun
 from slurm_ft.mesh.values import log
 from slurm_ft.run_folder.event_log import Follower
@@ -106,7 +106,6 @@ class TrainingRuntime(Runtime):
             self._tear_down(getattr(error, "exit_code", EXIT_FAILED))
             raise
         self._files = IOThread("slurm-ft-mesh-files")
-        self._stopper = RunStopper(self.mesh_state, self.run, self._tracker, self._files, self._news)
         watcher = RunWatcher(self.run, self._tracker, self._files, self._news, self._why_job_ends, self._on_update)
         self.loop.schedule(self._tasks.spawn, self._follow(watcher, Follower(self.run.paths.events, offset)))
         self._stop_at_exit(True)
@@ -160,7 +159,7 @@ class TrainingRuntime(Runtime):
         may_need_calls_to_save = self._requested is None and run.save is not None
         # Not before the stop is recorded: workers that exit earlier count as finished.
         if run.stop and not may_need_calls_to_save:
-            self._stopper.close_workers()
+            self._close_workers()
 
     def _tear_down(self, code: int) -> None:
         """Closes the mesh's connections, deletes its own files in the run folder, and gives back its shared spares."""
@@ -192,13 +191,13 @@ class TrainingRuntime(Runtime):
 
     def stop_soon(self, code: int, why: str) -> None:
         """Asks the run to save and stop, and leaves the mesh open until then."""
-        self.loop.schedule(self._tasks.spawn, self._stopper.request_stop(code, why))
+        self.loop.schedule(self._tasks.spawn, self._request_stop(code, why))
 
     async def _close(self, outcome: Outcome, grace: float) -> None:
         """Asks the run to stop, with an exit code that also reflects unfinished work and missing nodes."""
         mesh = self.mesh_state
         if outcome.code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
-            await self._stopper.wait_for_calls(grace)
+            await self._wait_until(lambda: not self._has_calls_in_flight(), grace)
             work = self._work()
             outcome = outcome_of_work(work, outcome)
             if outcome == work.cut_short:
@@ -206,8 +205,8 @@ class TrainingRuntime(Runtime):
                 self._record_cut_short(outcome.why)
         outcome = outcome_to_request(outcome, self._tracker.run)
         if outcome.code == EXIT_DONE and not mesh.stopping:
-            await self._stopper.let_workers_exit(max(grace, mesh.policy.stop_grace))
-        await self._stopper.request_stop(outcome.code, outcome.why)
+            await self._let_workers_exit(max(grace, mesh.policy.stop_grace))
+        await self._request_stop(outcome.code, outcome.why)
 
     def _work(self) -> Work:
         """Returns the current state of the mesh's work."""
@@ -219,5 +218,45 @@ class TrainingRuntime(Runtime):
             is_unfinished=bool(self._tracker.unfinished) and not is_finished,
             first_given_up=next(iter(mesh.failed.values()), None),
             cut_short=Outcome(EXIT_FAILED, why_cut_short) if why_cut_short else None,
-            has_calls_in_flight=self._stopper.has_calls_in_flight(),
+            has_calls_in_flight=self._has_calls_in_flight(),
         )
+
+    def _has_calls_in_flight(self) -> bool:
+        return any(process.sent for process in self.mesh_state.processes)
+
+    async def _request_stop(self, code: int, why: str) -> None:
+        """Writes a stop request. While that fails, also sends the request through the relays.
+
+        A file needs no running replica, and a message needs no space in the run folder.
+        """
+        write = partial(request_stop, self.run.files, code, why)
+        while not self.run.ended.is_set() and not await self._files.do(write):
+            self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "stop_run", "why": why, "code": code})
+            await asyncio.sleep(MAX_POLL_INTERVAL)
+        self._news.set()
+
+    async def _let_workers_exit(self, timeout: float) -> None:
+        """Closes the workers' connections, and waits up to `timeout` seconds for their exit.
+
+        Idle workers finalize their actors, and exit with code 0.
+        """
+        mesh = self.mesh_state
+        replicas = {mesh.rank_of(process)[0] for process in mesh.processes if process.state is ProcessState.UP}
+
+        def have_exited() -> bool:
+            return all(self._tracker.run.replicas[number].state not in HAS_WORKERS for number in replicas)
+
+        self._close_workers()
+        mesh.stopping = True
+        await self._wait_until(have_exited, timeout)
+        if not have_exited():
+            log.warning("mesh %s: terminating the processes that have not exited within %g s", mesh.name, timeout)
+
+    def _close_workers(self) -> None:
+        self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "close"})
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout: float) -> None:
+        """Waits until the condition holds, the timeout expires or the run ends."""
+        deadline = time.monotonic() + timeout
+        while not condition() and time.monotonic() < deadline and not self.run.ended.is_set():
+            await asyncio.sleep(MIN_POLL_INTERVAL)

@@ -23,8 +23,8 @@ from textual.widgets import DataTable, Footer, Log, Static
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.observe import logs, status, text, training
 from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.logs import NO_STACKS, newest_stacks
 from slurm_ft.observe.render.top_data import MAX_HISTORY, View, Watch
-from slurm_ft.observe.stacks import NO_STACKS, newest_stacks
 
 REFRESH_SECONDS = 1.0
 PAUSE_FACTOR = 10

@@ -17,8 +17,8 @@ from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.jobs import QUERY_INTERVAL, describe_job, job_of, with_queue
 from slurm_ft.observe.pace import samples
+from slurm_ft.observe.runs import with_srun_reasons
 from slurm_ft.observe.status import RunStatus
-from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.training import Training
 from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder.paths import RunPaths

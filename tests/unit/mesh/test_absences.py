@@ -1,6 +1,6 @@
 import pytest
 
-from slurm_ft.mesh.training.absences import Absences
+from slurm_ft.mesh.training.replica_tracker import Absences
 
 
 @pytest.mark.parametrize(

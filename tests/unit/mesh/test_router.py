@@ -139,7 +139,7 @@ def test_failure_is_updated_before_the_process_state() -> None:
         supervisor = ActorSupervisor(world.mesh_state, world.router, Mock(), "m", launcher, None, lambda failure: None)
         world.up(1)
         world.lose(1)
-        supervisor._giving_up.execute(MeshLoss(0, 1), Action.PROPAGATE)
+        supervisor._recoveries.give_up(MeshLoss(0, 1), Action.PROPAGATE)
         supervisor._transitions.revive(process)
         supervisor.on_up(world.mesh_state.slots[0], {"local": 1, "incarnation": 0, "pid": 7})
         await asyncio.gather(*supervisor.hosts._steps.tasks.running)

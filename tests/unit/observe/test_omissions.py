@@ -1,7 +1,7 @@
 """What the job log leaves out of a rank's output, and what the agent reads from the stacks there."""
 
 from slurm_ft.agent.stacks import place_in
-from slurm_ft.observe.omissions import Omissions
+from slurm_ft.observe.rank_output import Omissions
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 
 FRAMES = '[rank0]: Traceback (most recent call last):\n[rank0]:   File "a.py", line 1\n[rank0]:     step()\n'

@@ -16,8 +16,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.participation import participants
 from slurm_ft.observe.render import page
+from slurm_ft.observe.render.page import Answer
 from slurm_ft.observe.render.page_charts import Axis, participants_chart
-from slurm_ft.observe.render.page_summary import Answer
 from slurm_ft.run_folder.paths import RunPaths
 from tests.support.histories import T0, History, failed_run, healed_run, long_run, write_run
 

@@ -14,9 +14,9 @@ from textual.theme import BUILTIN_THEMES
 
 from slurm_ft.cli import top as command
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.observe.logs import last_stacks
 from slurm_ft.observe.render.top import Top, plain, sparkline, stats_line
 from slurm_ft.observe.render.top_data import Trend, Watch, rate
-from slurm_ft.observe.stacks import last_stacks
 from slurm_ft.slurm.client import JobView
 from slurm_ft.slurm.states import parse_state
 from tests.support.histories import T0, History, failed_run, healed_run, write_run

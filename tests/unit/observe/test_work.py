@@ -8,7 +8,7 @@ from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.metrics import RunMetrics
 from slurm_ft.observe.participation import participants
-from slurm_ft.observe.render.page_summary import failure_cost
+from slurm_ft.observe.render.page import failure_cost
 from slurm_ft.observe.summary import data_lines
 from slurm_ft.observe.work import Skipped, Work
 from tests.support.histories import T0, History, long_run, write_run

@@ -27,8 +27,8 @@ from slurm_ft.launch.slurm.srun_command import head_argv, keeper_argv, srun_argv
 from slurm_ft.node.gpu_visibility import shared_vni
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
+from slurm_ft.observe.runs import with_srun_reasons
 from slurm_ft.observe.status import ReplicaRow, RunStatus
-from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals

@@ -52,7 +52,6 @@ class _Announcement(NamedTuple):
     pids: list[int]
 
 
-@dataclass
 class _Block(NamedTuple):
     """An `as_rank` block: the number of its call, and its position in that call, counting from 1."""
 
@@ -100,6 +99,7 @@ class Absences:
         return _Block(call, last.position + 1)
 
 
+@dataclass
 class _Attempts:
     """What the client knows about the attempts of one replica.
 

@@ -17,8 +17,7 @@ from slurm_ft.monarch.rank import ProgramCheckpoint
 from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
 from slurm_ft.train.recovery.last_save import LastSave, last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.recovery.save_callback import Callback
-from slurm_ft.train.recovery.saver import NOT_FINITE
+from slurm_ft.train.recovery.saver import NOT_FINITE, Callback
 from slurm_ft.util import secrets
 from slurm_ft.util.files import absolute
 

@@ -25,7 +25,7 @@ from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER, copy_authority, prepare_cli
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.recovery.last_save import LastSave, last_save
 from slurm_ft.train.recovery.on_save import check_save_options
-from slurm_ft.train.recovery.save_callback import Callback
+from slurm_ft.train.recovery.saver import Callback
 
 CLIENT_FOLDER = prepare_client(os.environ)  # Monarch reads the certificate when it is first imported
 

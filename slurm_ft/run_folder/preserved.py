@@ -3,7 +3,7 @@
 A *series* is the checkpoints of successive attempts, each of which has resumed from the one before:
 
     preserved/<replica>/<series>/
-        written/<rank>    the files that the rank has written (train/runtime/guards/written_files.py)
+        written/<rank>    the files that the rank has written (train/runtime/guards/checkpoint_guard.py)
         files/            hard links to them, made by the agents before each further attempt
         links.json        the list of those links
         abandoned         exists once an attempt has started over; that attempt begins the next series

@@ -27,7 +27,7 @@ from slurm_ft.train.runtime.communication import connections, rendezvous
 from slurm_ft.train.runtime.communication.address import state_address, url_host
 from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use, shared_files
 from slurm_ft.train.runtime.monitors import protection, utilization, weights
-from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
+from slurm_ft.train.runtime.monitors.weights import LoadTracker
 from slurm_ft.train.runtime.stopping import holdings, nccl_errors
 from slurm_ft.train.runtime.stopping.wrapped_training import WrappedProgram, WrappedTraining
 from slurm_ft.train.world import wandb_runs

@@ -126,16 +126,16 @@ class Rates:
     # -- slurm-ft
 
     def slow_down_transport(self, transport: Any) -> None:
-        from slurm_ft.train.replicas.healing.catch_up import copies, joiner
-        from slurm_ft.train.replicas.healing.transport import donor, incoming
+        from slurm_ft.train.replicas.healing.catch_up import joiner, offers
+        from slurm_ft.train.replicas.healing.transport import donor, receiver
         from slurm_ft.train.state.chunks import ChunkedTensors
 
         # These constants are sizes of a real state.
         joiner.ALLOCATION_RATE *= self._model_bytes / WEIGHT_BYTES
-        copies.MIN_BUFFER_BYTES = 1
+        offers.MIN_BUFFER_BYTES = 1
         transport.chunk_bytes = self._model_bytes // CHUNKS_PER_MODEL
         wrap(ChunkedTensors, "receive_buffers", self._receive_chunk)
-        for module in (donor, incoming):
+        for module in (donor, receiver):
             wrap(module, "digest", self._digest)
 
     def _receive_chunk(self, original: Any, *args: Any) -> Any:

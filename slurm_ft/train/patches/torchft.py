@@ -16,8 +16,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.torchft_internals import FragmentView, fragments, was_configured
-from slurm_ft.train.patches.wrapping import call_before, replace, wrap
+from slurm_ft.train.patches.torchft_internals import ClientProxy, FragmentView, fragments, was_configured
+from slurm_ft.train.patches.wrapping import call_before, replace, wrap, wrapped
 
 _EXPORTED_BY = {
     "Manager": ("torchft", "torchft.manager"),
@@ -27,6 +27,9 @@ _EXPORTED_BY = {
 }
 CLOSED_BY_PEER = re.compile(r"gloo/transport.*?(?=.*Connection (?:closed|reset) by peer).*?(\[[^]]+\]:\d+)")
 """gloo's error after the exit or the abort of a peer, with that peer's address."""
+
+DEFERRED_ADDRESS = "deferred"
+SERVER_ADDRESS_KEY = "slurm-ft/manager_addr"
 
 
 class ProcessGroupAborted(RuntimeError):
@@ -276,3 +279,79 @@ def on_local_weights_discarded(sync: Any, callback: Callable[[FragmentView, dict
 
     for fragment in fragments(sync):
         replace("sync_retry", fragment.target, "_clear_local_parameters", functools.partial(clear, fragment))
+
+
+@applying("shared_weights")
+def share_weights_in_place(fragment: FragmentView) -> None:
+    """Makes the Manager's state contain a fragment's shared weights, instead of a new clone each time.
+
+    Like the outer optimizer's state, they change only after a vote, and a vote ends all transfers from this rank.
+    """
+    fragment.manager._user_state_dicts[f"StreamingDiLoCoFragment_{fragment.index}"] = lambda: {
+        "outer_optimizer": fragment.outer_optimizer.state_dict(),
+        "original_parameters": dict(fragment.original_parameters),
+    }
+
+
+@applying("fragment_sync")
+def replace_fragment_sync(
+    fragment: FragmentView, compute: Callable[[], None], average: Callable[[], None], exchange: Callable[[], bool]
+) -> None:
+    """Installs the methods of a FragmentSync (replicas/fragment_sync.py)."""
+    target = fragment.target
+    if not target._fragment_update_alpha:  # the merge would change nothing
+        replace("fragment_sync", target, "_merge_parameters", lambda: None)
+    replace("fragment_sync", target, "_save_grads", compute)
+    replace("fragment_sync", target, "_average_grads", average)
+    replace("fragment_sync", target, "_save_local_parameters", lambda: None)  # `exchange` follows it at once
+    replace(
+        "fragment_sync", target, "restore_parameters", lambda: exchange() or type(target).restore_parameters(target)
+    )
+
+
+class DeferredServer:
+    """Delays the start of a Manager's server, which sends the Lighthouse heartbeats from the moment that it exists.
+
+    Rank 0 decides whether to defer. The other ranks learn it from the address that torchft passes them.
+    """
+
+    def __init__(self) -> None:
+        self.pending = False
+        """Whether the server was deferred and has not started yet."""
+        self._make_server: Callable[[], Any] | None = None
+        self._client = ClientProxy(None)
+
+    @contextlib.contextmanager
+    def intercept(self, should_defer: Callable[[], bool]) -> Iterator[None]:
+        """Defers the server of the Manager that is created in this context, if `should_defer()`."""
+        module = sys.modules["torchft.manager"]
+
+        def server(original: Any, *args: Any, **kwargs: Any) -> Any:
+            if not should_defer():
+                return original(*args, **kwargs)
+            self._make_server = functools.partial(original, *args, **kwargs)
+            return SimpleNamespace(address=lambda: DEFERRED_ADDRESS, shutdown=lambda: None)
+
+        def client(original: Any, address: str, **kwargs: Any) -> Any:
+            self.pending = address == DEFERRED_ADDRESS
+            return self._client if self.pending else original(address, **kwargs)
+
+        with contextlib.ExitStack() as stack:
+            with applying("deferred_server"):
+                stack.enter_context(wrapped("deferred_server", module, "ManagerClient", client))
+                stack.enter_context(wrapped("deferred_server", module, "ManagerServer", server))
+            yield
+
+    def start(self, manager: Any, timeout: timedelta) -> None:
+        """Starts the server once all ranks of the replica have called this method, and connects to it."""
+        store = manager._store
+        if store.add(f"{SERVER_ADDRESS_KEY}/ranks", 1) == manager._group_world_size:
+            store.set(f"{SERVER_ADDRESS_KEY}/ready", "yes")
+        if self._make_server is not None:
+            store.wait([f"{SERVER_ADDRESS_KEY}/ready"], timeout)
+            manager._manager = self._make_server()
+            store.set(SERVER_ADDRESS_KEY, manager._manager.address())
+        store.wait([SERVER_ADDRESS_KEY], timeout)
+        connect = sys.modules["torchft.manager"].ManagerClient
+        self._client.inner = connect(store.get(SERVER_ADDRESS_KEY).decode(), connect_timeout=manager._connect_timeout)
+        self.pending = False

@@ -1,11 +1,13 @@
-"""Views that give public names to the private attributes of torchft's objects."""
+"""Views that give public names to the private attributes of torchft's objects, and a parser of its status page."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 
+from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import assign
 
 T = TypeVar("T")
@@ -170,3 +172,17 @@ class ClientProxy:
 
     def _quorum(self, *args: Any, **kwargs: Any) -> Any:
         return self.request_quorum(*args, **kwargs)
+
+
+def parse_status_page(page: str) -> tuple[dict[str, int], dict[str, float]]:
+    """Returns two mappings by replica ID: the steps in the last quorum, and the heartbeat ages in seconds.
+
+    `page` is the Lighthouse's HTML status page. torchft has no API that lists the live replicas.
+    """
+    members = re.findall(r"<b>\s*(\S+?)\s*</b>.*?Step:\s*(-?\d+)", page, re.DOTALL)
+    heartbeats = re.findall(r"([^\s>]+): seen ([\d.]+(?:e-?\d+)?)s ago", page)
+    with applying("status_page"):
+        # A Lighthouse that has just started shows the heading and no list items.
+        if not heartbeats and ("Heartbeats" not in page or re.search(r"<li\b", page)):
+            raise ValueError("the page has an unknown format")
+    return {name: int(step) for name, step in members}, {name: float(age) for name, age in heartbeats}

@@ -11,8 +11,7 @@ import os
 
 from slurm_ft.core import save_interval
 from slurm_ft.errors import UsageError
-from slurm_ft.train.recovery.save_callback import Callback
-from slurm_ft.train.recovery.saver import Saver, local_saver
+from slurm_ft.train.recovery.saver import Callback, Saver, local_saver
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors import protection
 

@@ -1,4 +1,7 @@
-"""Reports the start and the result of a checkpoint write to the agent."""
+"""Reports the start and the result of a checkpoint write to the agent.
+
+The files are flushed before the result is reported, so a checkpoint counts only once every rank has flushed its part.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,14 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.events import Publisher
-from slurm_ft.train.recovery.flushing import flush_checkpoint
 from slurm_ft.train.runtime import managers, progress
+from slurm_ft.util import durable
 from slurm_ft.util.files import absolute
+from slurm_ft.util.threads import in_thread
 
 if TYPE_CHECKING:
     from typing import Unpack
@@ -24,6 +28,11 @@ MAX_ERROR_LENGTH = 2000
 
 written: Publisher[Callable[[int], None]] = Publisher()
 """Gets the step of each checkpoint of which this rank has written its part, in any thread."""
+
+FLUSH_PATIENCE = 5.0
+"""Seconds that training waits for a flush that can continue in the background."""
+FLUSHED_BY_TORCH = (".distcp",)
+"""torch.distributed.checkpoint flushes its shards. Otherwise, every rank would open those of all others."""
 
 
 class PendingCheckpoint:
@@ -181,3 +190,20 @@ def describe(failure: BaseException) -> str:
         cause, _ = failure.failures[rank]
         return f"{describe(cause)} (in rank {rank})"
     return f"{type(failure).__name__}: {failure}"
+
+
+def flush_checkpoint(path: str) -> None:
+    """Flushes this node's part of a checkpoint to disk, or raises OSError. An object store needs no flush."""
+    if path and "://" not in path:
+        durable.flush_tree(path, FLUSHED_BY_TORCH)
+
+
+def flush_briefly(path: str) -> Future[None]:
+    """Runs `flush_checkpoint` in a thread, and waits for at most FLUSH_PATIENCE. An exit waits until it is done."""
+    flushed = in_thread("checkpoint-flush", lambda: flush_checkpoint(path), daemon=False)
+    wait([flushed], FLUSH_PATIENCE)
+    return flushed
+
+
+def is_flushed(flushed: Future[None]) -> bool:
+    return flushed.done() and flushed.exception() is None

@@ -2,15 +2,19 @@
 
 A request reaches the ranks at different times. So only rank 0 acts on it, and proposes a step to the others through
 the replica's store (runtime/communication/step_agreement.py). A rank without such a store decides alone.
+
+They refuse if a rank's state has NaN or infinity. That check uses torch only if the program has imported it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable
 from typing import Any
 
-from slurm_ft.train.recovery.finite_check import loss_is_finite, state_is_nonfinite
+from slurm_ft.train.patches import observer
+from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
 
 
@@ -86,3 +90,22 @@ class SaveAgreement:
             return has_key(self._store, f"slurm_ft/nonfinite/{self.polls}")
         except RuntimeError:
             return False
+
+
+def loss_is_finite() -> bool:
+    """Returns whether the last reported loss is finite. That is also the case if there is none."""
+    loss = progress.latest.get("loss")
+    return not isinstance(loss, float) or math.isfinite(loss)
+
+
+def state_is_nonfinite() -> bool:
+    """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
+    optimizers = list(observer.counter.optimizers.values())
+    if optimizers:
+        from slurm_ft.train.state.finite import all_finite
+
+        with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators
+            groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+            trained = [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
+            return not all_finite(trained)
+    return not loss_is_finite()

@@ -1,9 +1,7 @@
 """Decides when a rank writes a checkpoint, and reports the result to the agent.
 
-All ranks of a replica must save at the same training step, which save_schedule.py chooses. own_checkpoints.py handles
-the checkpoints without a request, and save_callback.py runs the callback of `on_save`.
-
-This module uses torch only if the program has imported it.
+All ranks of a replica must save at the same training step, which save_schedule.py chooses. This module uses torch
+only if the program has imported it.
 
 A state with NaN or infinity fails the checkpoint. For the script's own writes, the parameters of its torch optimizers
 are checked, or without an optimizer the last reported loss, both before the request reaches the script and after the
@@ -12,28 +10,118 @@ write. With several ranks, requests stop reaching the script two training steps 
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any
 
-from slurm_ft.core.request_ids import diverged_writers
+from slurm_ft import env
+from slurm_ft.core import save_interval
+from slurm_ft.core.request_ids import OWN_PREFIX, diverged_writers
 from slurm_ft.train.recovery import diverged_states
-from slurm_ft.train.recovery.finite_check import state_is_nonfinite
-from slurm_ft.train.recovery.own_checkpoints import OwnCheckpoints
-from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
-from slurm_ft.train.recovery.save_agreement import SaveAgreement
-from slurm_ft.train.recovery.save_callback import Callback, CallbackRunner
-from slurm_ft.train.recovery.save_options import interval_steps
-from slurm_ft.train.recovery.save_requests import Requests
-from slurm_ft.train.recovery.save_schedule import DueSave, SaveSchedule
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
+from slurm_ft.train.recovery.save_agreement import SaveAgreement, state_is_nonfinite
+from slurm_ft.train.recovery.save_schedule import DueSave, Requests, SaveSchedule
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.rendezvous import replica_store
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import pause, sigterm
+from slurm_ft.util.files import absolute
+
+Callback = Callable[[int], "str | os.PathLike[str] | None"]
 
 DEFAULT_INTERVAL = "30m"
 NOT_FINITE = "the training state is not finite (NaN or infinity)"
+
+
+class OwnCheckpoints:
+    """The unrequested checkpoints of one rank. Their IDs come from the step and a count, and so are equal in all ranks.
+
+    A script may call `optimizer.save`, `saved` or both for the same checkpoint.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}
+        self._last_of_optimizer: PendingCheckpoint | None = None
+
+    def open(self, step: int, final: bool, removable: bool = True) -> PendingCheckpoint:
+        step = int(step)
+        count = self._counts.get(step, 0) + 1
+        self._counts[step] = count
+        removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
+        return PendingCheckpoint(f"{OWN_PREFIX}{step}.{count}", step, own=True, final=final, removable=removable)
+
+    def track_optimizer_write(self, step: int, folder: str, write: Future[bool], final: bool, id: str) -> None:
+        """Makes a call of `optimizer.save` a checkpoint. It is reported if it is final or still being written."""
+        pending = self.open(step, final)
+        pending.add_write(folder, write, final, id)
+        protection.update(resumes=True, own_checkpoints=not final)
+        self._last_of_optimizer = pending
+        if final or not write.done():
+            pending.finish(folder)
+
+    def open_for_script(self, step: int, path: str, wrote: bool, final: bool) -> PendingCheckpoint | None:
+        """Opens a checkpoint that the script reports by itself. Returns None if `optimizer.save` has reported it."""
+        pending = self.open(step, final)
+        reported = self._written_by_optimizer(step, path)
+        if reported is not None:
+            names_other_path = bool(path) and absolute(path) not in reported.writes
+            if not final and not names_other_path:
+                return None
+            pending.share_writes_of(reported)  # saved() after optimizer.save() cannot vouch for more than that wrote
+        if final and wrote and not pending.writes:
+            pending.announce()  # the run fails if another rank dies before it has reported its part
+        return pending
+
+    def _written_by_optimizer(self, step: int, path: str) -> PendingCheckpoint | None:
+        """Returns the last checkpoint of `optimizer.save`, if it has this step or this path."""
+        last = self._last_of_optimizer
+        if last is None:
+            return None
+        if absolute(path) in last.writes or last.step == step:
+            return last
+        return None
+
+
+class CallbackRunner:
+    """Answers a saver's requests with `callback`, if there is one."""
+
+    def __init__(self, saver: Saver) -> None:
+        self._saver = saver
+        self._is_postponing = False
+        self.callback: Callback | None = None
+
+    @contextlib.contextmanager
+    def postponing(self) -> Iterator[None]:
+        """Keeps the enclosed calls of `report` from running the callback."""
+        self._is_postponing = True
+        try:
+            yield
+        finally:
+            self._is_postponing = False
+
+    def at_step(self, step: int) -> None:
+        """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
+        if self.callback is None or self._is_postponing:
+            return
+        if not self._saver.due(step):
+            return
+        try:
+            path = self.callback(step)
+            error = ""
+        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+            raise
+        except BaseException as failure:  # torch's CheckpointException is no Exception
+            traceback.print_exc()  # a failed checkpoint must not stop training
+            path = None
+            error = describe(failure)
+        if not self._saver.answering:  # the callback has called saved()
+            return
+        location = os.fspath(path) if isinstance(path, (str, os.PathLike)) else ""
+        self._saver.answer(step, location, wrote=not error, error=error)
 
 
 class Saver:
@@ -252,3 +340,21 @@ def _forget_after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_after_fork)  # a data loader's worker does not save
+
+
+def _run_option(name: str) -> Any:
+    """Returns one of the run's options for checkpoints, which the agent passes to its ranks."""
+    return json.loads(os.environ.get(env.SAVES) or "{}").get(name)
+
+
+def interval_steps(default: str = "") -> int | None:
+    """Returns `--save-every` if it is a number of steps. The controller handles durations."""
+    interval = save_interval.parse_interval(_run_option("every") or default)
+    if interval is None or not interval.steps:
+        return None
+    return interval.steps
+
+
+def _has_keep_saves_option() -> bool:
+    keep = _run_option("keep")
+    return keep is not None and keep >= 0

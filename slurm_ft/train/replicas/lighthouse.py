@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from slurm_ft.train.patches import status_page
+from slurm_ft.train.patches.torchft_internals import parse_status_page
 from slurm_ft.train.replicas import fencing
 
 MAX_HEARTBEAT_AGE = 0.8
@@ -50,7 +50,7 @@ class LighthouseStatus:
 
 def parse_status(page: str) -> LighthouseStatus:
     """Parses the response to `GET /status`."""
-    versions, heartbeats = status_page.parse(page)
+    versions, heartbeats = parse_status_page(page)
     steps = {name: fencing.step_of(version) for name, version in versions.items()}
     return LighthouseStatus(steps, heartbeats)
 

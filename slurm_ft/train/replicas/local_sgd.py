@@ -29,7 +29,6 @@ from torchft import local_sgd as upstream  # this form works while torchft.local
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches import diloco
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
@@ -60,11 +59,13 @@ def retry_failed_syncs(sync: Any) -> None:
         raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(manager)!r}")
     manager.train_in_intervals(Interval(sync))
     for fragment in fragments(sync):
-        diloco.share_in_place(fragment)
+        torchft_patches.share_weights_in_place(fragment)
         fragment.target.use_bucketization = False  # torchft copies back only its last bucket, so replicas would diverge
         parts = FragmentSync(fragment)
         if parts.applies():
-            diloco.replace_sync(fragment, parts.compute_gradients, parts.start_averages, parts.exchange_weights)
+            torchft_patches.replace_fragment_sync(
+                fragment, parts.compute_gradients, parts.start_averages, parts.exchange_weights
+            )
     torchft_patches.set_sync_hook(sync, _RetryingHook(sync, manager).after_step)
 
 

@@ -31,7 +31,7 @@ from slurm_ft.core.vote_errors import StepRejected
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import log_warning
 from slurm_ft.train.patches import torchft as torchft_patches
-from slurm_ft.train.patches.deferred_server import DeferredServer
+from slurm_ft.train.patches.torchft import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver

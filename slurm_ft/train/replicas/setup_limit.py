@@ -6,7 +6,7 @@ import math
 import weakref
 from typing import Any
 
-from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.runtime.rank_info import default_timeouts
 
 FACTOR = 10.0
 MIN_SECONDS = 30.0

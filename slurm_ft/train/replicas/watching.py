@@ -11,7 +11,7 @@ from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.replicas import gloo, launch_order, nccl, quorum_store, survivors, torchft_log
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors.final_weights import FinalWeights
-from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.runtime.rank_info import default_timeouts
 
 
 def watch_torchft(channel: progress.Channel) -> None:

@@ -18,7 +18,7 @@ This is an optional part. Replicas and `titan` use it only for a keeper, and cal
     memory/                   live state and snapshots in the keeper
     jit/                      just-in-time checkpoints
     disk.py, step_state.py    ordinary checkpoints, and the small state that completes them
-    catalog.py                finds a training's stored states, and stored_states.py offers them
+    catalog.py                finds a training's stored states
     room.py                   warns early if a state would not fit
 
     state/, patches/          what only this part needs beyond train/state/ and train/patches/

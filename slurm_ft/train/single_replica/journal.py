@@ -134,7 +134,7 @@ class JournalEntry:
     unsaved: list[str] = field(default_factory=list)
     """The attributes of callbacks that have held a copy of the weights, which no state has."""
     outputs: dict[str, str] = field(default_factory=dict)
-    """Its directories by their role (adapters/directories.py)."""
+    """Its directories by their role (adapters/checkpoint_files.py)."""
     patterns: dict[str, str] = field(default_factory=dict)
     directories: list[str] | None = None
     """Those that Lightning has chosen for its checkpoints. None until Lightning's `setup` has run."""

@@ -29,9 +29,16 @@ from slurm_ft.train.single_replica.loop_recovery import optimizer_settings
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.single_replica.opening import Given, open_training
 from slurm_ft.train.single_replica.state import parallelism
-from slurm_ft.train.state.dict_values import Values, is_plain_dict
 from slurm_ft.train.state.rng import as_stateful
-from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
+from slurm_ft.train.state.training_state import (
+    ManagerPart,
+    SyncPart,
+    TrainingState,
+    Values,
+    in_flight,
+    is_plain_dict,
+    sync_tensors,
+)
 from slurm_ft.train.world import seeds
 from slurm_ft.util.debug_log import debug
 

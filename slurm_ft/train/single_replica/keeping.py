@@ -22,22 +22,21 @@ from slurm_ft.train.recovery.keeping import Restored
 from slurm_ft.train.recovery.resume import Recovery, Store, newest
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.rank_info import default_timeouts
 from slurm_ft.train.runtime.stopping import ending, updates
-from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.single_replica import step_state
 from slurm_ft.train.single_replica.jit.store import JitStore
 from slurm_ft.train.single_replica.journal import JournaledTraining
-from slurm_ft.train.single_replica.loop_recovery import LoopRecovery
+from slurm_ft.train.single_replica.loop_recovery import LoopRecovery, StoredStates
 from slurm_ft.train.single_replica.loop_rules import LoopRules
 from slurm_ft.train.single_replica.memory import selection
-from slurm_ft.train.single_replica.memory.live_store import LiveStore
+from slurm_ft.train.single_replica.memory.live import LiveStore
 from slurm_ft.train.single_replica.memory.moving import MovingState
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy, SnapshotStore
 from slurm_ft.train.single_replica.opening import require_own_draws
 from slurm_ft.train.single_replica.script_checkpoints import warn_of_no_record
 from slurm_ft.train.single_replica.state import parallelism
 from slurm_ft.train.single_replica.state.epochs import Epochs
-from slurm_ft.train.single_replica.stored_states import StoredStates
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rng import GeneratorState

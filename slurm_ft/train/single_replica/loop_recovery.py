@@ -18,9 +18,10 @@ from typing import Any
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
-from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.resume import Recovery
+from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
+from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.single_replica import claiming
@@ -32,8 +33,8 @@ from slurm_ft.train.single_replica.state import parallelism
 from slurm_ft.train.single_replica.state.epochs import Epochs
 from slurm_ft.train.single_replica.step_state import StepState
 from slurm_ft.train.state import datasets
-from slurm_ft.train.state.dict_values import Values
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.errors import InvalidState, Misfit
+from slurm_ft.train.state.training_state import TrainingState, Values
 from slurm_ft.util import kept_files, lookup
 from slurm_ft.util.debug_log import debug
 
@@ -46,6 +47,34 @@ SEVERAL_STEPS = (
     "the loop makes several steps with one batch. A restart continues with the next batch, so a failure between two of "
     "these steps skips the later ones"
 )
+
+
+class StoredStates:
+    """The states in a training's catalog, as a store of train/recovery/resume.py.
+
+    It restores just-in-time checkpoints. A snapshot is restored by `Kept.memory_store`, if all ranks can get it.
+    """
+
+    def __init__(self, training: JournaledTraining, jit: JitStore | None = None) -> None:
+        self._catalog = Catalog(training)
+        self.jit = jit
+        self.offered: list[Candidate] = []
+        self.store = Store(self._candidates, self._restore, self._discard)
+
+    def _candidates(self) -> list[Candidate]:
+        self.offered = collectives.replica().broadcast(self._catalog.prune_and_list)
+        return self.offered
+
+    def _restore(self, candidate: Candidate) -> Candidate:
+        if candidate.source != JIT:
+            raise InvalidState("not all ranks have got their part of it")
+        if self.jit is None:
+            raise Misfit("it is that of a replicated model, and this job's is not")
+        self.jit.restore(candidate)
+        return candidate
+
+    def _discard(self, candidate: Candidate, why: str) -> None:
+        collectives.replica().broadcast(lambda: self._catalog.set_aside(candidate, why))
 
 
 class LoopRecovery:

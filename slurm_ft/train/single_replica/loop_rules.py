@@ -20,9 +20,8 @@ from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.monitors.warm_up import WARM_UP_STEPS
 from slurm_ft.train.runtime.program import is_called_by
 from slurm_ft.train.single_replica.journal import JournaledTraining
-from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.rng import GeneratorState
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.training_state import TrainingState, Values
 
 DRY_STEPPERS = ("torch.distributed.checkpoint.",)
 """Modules that step an optimizer only to allocate its state."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 
@@ -24,7 +24,15 @@ from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.train.state.module_state import ModuleState
 from slurm_ft.train.state.rng import load_random_states, random_states
-from slurm_ft.train.state.shards import State, Stateful, local, local_shard, module_buffers, parameters_of, sharded_like
+from slurm_ft.train.state.shards import (
+    State,
+    Stateful,
+    local,
+    local_shard,
+    module_buffers,
+    parameters_of,
+    sharded_like,
+)
 from slurm_ft.train.state.tensor_layout import Entry
 
 RNG = "rng"
@@ -381,3 +389,23 @@ def on_gpu(tensor: torch.Tensor) -> bool:
 
 def sharded(tensors: Mapping[str, torch.Tensor]) -> set[str]:
     return {name for name, tensor in tensors.items() if isinstance(tensor, DTensor)}
+
+
+def is_plain_dict(part: object) -> TypeGuard[State]:
+    return isinstance(part, dict) and not hasattr(part, "state_dict")
+
+
+class Values:
+    """Gives a dict the methods that `extra` needs. A restore changes it in place, because the script refers to it."""
+
+    def __init__(self, values: State) -> None:
+        self._values = values
+
+    def has_counter(self) -> bool:
+        return any(type(value) is int for value in self._values.values())
+
+    def state_dict(self) -> State:
+        return dict(self._values)
+
+    def load_state_dict(self, state_dict: State) -> None:
+        self._values.update(state_dict)

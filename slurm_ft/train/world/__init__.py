@@ -4,9 +4,7 @@ start.py        the bootstrap's entry point
 identity.py     decides which earlier training or process a new one is
 processes.py    recognizes a process of a rank's command in later attempts
 phase.py        tells a training's start-up from its steps
-seeds.py        seeds the process
-seed_marks.py   decides whether a restart repeats a seed
-expected_restore.py  guesses whether slurm-ft will restore the program's state
+seeds.py        seeds the process, and decides whether a restart repeats the seed
 pins.py         the copies and their list in the run folder
 recording.py    pins the files that a process reads, and notes those that it writes
 replaying.py    serves the copies to a restarted process

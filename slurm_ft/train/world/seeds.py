@@ -16,20 +16,38 @@ numbers, and its data has changed or cannot be compared, the run stops. Only `--
 from __future__ import annotations
 
 import os
+import pickle
 import random
+import re
 import sys
+import zlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, ModuleType
 
 from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import generators
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.world import expected_restore, phase, seed_marks
+from slurm_ft.train.runtime import automatic
+from slurm_ft.train.world import phase
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import is_installed
-from slurm_ft.train.world.processes import ProcessLog
+from slurm_ft.train.world.processes import Process, ProcessLog, read_script
+
+# The marks that a process leaves in its log
+EXPECTED = "expected"
+"""The program uses an interface through which slurm-ft restores the state. If it trains, that will be observed."""
+UPDATED = "updated"
+"""It has made an optimizer step."""
+RESTORED = "restored"
+"""slurm-ft restores its state, with the generators."""
+SPENT = "spent"
+"""It has asked for new seeds."""
+
+FRAMEWORKS = ("transformers.trainer", "lightning.pytorch", "pytorch_lightning")
+USES_FRAMEWORK = re.compile(r"(?s)\b(transformers|trl|lightning|pytorch_lightning)\b.*Trainer\b")
+USES_KEEP = re.compile(r"(?s)\bslurm_ft\b.*\bkeep\(")
 
 
 class _Seeder:
@@ -67,12 +85,12 @@ class _Seeder:
     def reseed_unrestored(self) -> None:
         """Reseeds the generators that are as an earlier attempt had them at step 0, unless the script seeds torch."""
         fingerprints = _fingerprints()
-        at_step_zero = seed_marks.marks_of(self.seed, self.log.earlier)
+        at_step_zero = _marks_of(self.seed, self.log.earlier)
         if is_default(sys.modules["torch"].initial_seed()):
             generators.reseed([name for name, fingerprint in fingerprints.items() if fingerprint in at_step_zero])
 
     def warn_of_own_generators(self) -> None:
-        if self._own_generators and seed_marks.RESTORED in self.log.this.marks:
+        if self._own_generators and RESTORED in self.log.this.marks:
             warn(
                 "own_generators",
                 f"the generator created at {min(self._own_generators)} has the first attempt's seed and starts over. "
@@ -90,8 +108,8 @@ def install(log: ProcessLog, command: Sequence[str]) -> None:
     log.this.seed = _choose_seed(log)
     log.update(identity=log.this.identity, seed=log.this.seed)
     _seeder = _Seeder(log)
-    phase.first_update.subscribe(lambda: log.mark(seed_marks.UPDATED))
-    expected_restore.watch(command[0], lambda: log.mark(seed_marks.EXPECTED))
+    phase.first_update.subscribe(lambda: log.mark(UPDATED))
+    _watch_for_restore(command[0], lambda: log.mark(EXPECTED))
     random.seed(_seeder.derive("random"))
     generators.seed_new_python_generators(lambda caller: None if _is_library(caller) else _next_seed(caller))
     after_import("numpy.random", _seed_numpy)
@@ -103,7 +121,7 @@ def _choose_seed(log: ProcessLog) -> str:
     predecessor = log.predecessor()
     if predecessor is None:
         return digest(os.environ[env.SEED], log.rank, log.this.identity)
-    if seed_marks.is_repeatable(predecessor.seed, log.earlier):
+    if is_repeatable(predecessor.seed, log.earlier):
         return predecessor.seed
     return os.urandom(16).hex()
 
@@ -126,13 +144,13 @@ def is_default(torch_seed: int) -> bool:
 def restores_state() -> None:
     """Declares that slurm-ft restores this process's state, with its generators. Later attempts get the same seeds."""
     if _seeder is not None:
-        _seeder.log.mark(seed_marks.RESTORED)
+        _seeder.log.mark(RESTORED)
 
 
 def renew() -> None:
     """Gives this process new seeds in the next attempt."""
     if _seeder is not None:
-        _seeder.log.mark(seed_marks.SPENT)
+        _seeder.log.mark(SPENT)
 
 
 def restored_nothing(step: int) -> None:
@@ -187,7 +205,7 @@ def _next_seed(caller: FrameType) -> int | None:
 
 def _fingerprints() -> dict[str, str]:
     """Returns the marks for the current states of the global generators, by their names."""
-    return {name: seed_marks.fingerprint(name, state) for name, state in generators.states().items()}
+    return {name: _fingerprint_mark(name, state) for name, state in generators.states().items()}
 
 
 def _is_library(caller: FrameType) -> bool:
@@ -196,3 +214,71 @@ def _is_library(caller: FrameType) -> bool:
     Libraries use a `random.Random()` of their own for names that must be new, as tempfile and datasets do.
     """
     return is_installed(caller.f_code.co_filename)
+
+
+# Whether a restart repeats a seed
+
+
+def _fingerprint_mark(generator: str, state: object) -> str:
+    """Returns the mark that records a generator's state at step 0. It plays no part in the choice of a seed."""
+    return f"{generator}:{zlib.crc32(pickle.dumps(state))}"
+
+
+def _marks_of(seed: str, earlier: Sequence[Process]) -> set[str]:
+    """Returns the marks of all processes that had this seed."""
+    return {mark for process in earlier if process.seed == seed for mark in process.marks}
+
+
+def is_repeatable(seed: str, earlier: Sequence[Process]) -> bool:
+    """Returns whether a process may start with its predecessor's seed. `earlier` is in the order of the log.
+
+    The first row that applies to the marks of the processes with that seed decides:
+
+        SPENT       a new seed
+        RESTORED    the same seed
+        UPDATED     a new seed, because the program has trained, and resumes by itself if at all
+        otherwise   the same seed if slurm-ft is to restore such a process, or a later one of the same attempt
+    """
+    marks = _marks_of(seed, earlier)
+    if SPENT in marks:
+        return False
+    if RESTORED in marks:
+        return True
+    if UPDATED in marks:
+        return False
+    # It has died in start-up, perhaps with half of a split on disk. Or it has prepared a later process's training.
+    return any(_is_protected(process) for process in _holders_and_followers(seed, earlier))
+
+
+def _holders_and_followers(seed: str, earlier: Sequence[Process]) -> Iterator[Process]:
+    """Yields the processes that had this seed, and those that followed one of them in the same attempt."""
+    attempts = set()
+    for process in earlier:
+        if process.seed == seed:
+            attempts.add(process.attempt)
+        if process.attempt in attempts:
+            yield process
+
+
+def _is_protected(process: Process) -> bool:
+    """Returns whether slurm-ft restores a process's state, or is expected to once it trains."""
+    if RESTORED in process.marks:
+        return True
+    return EXPECTED in process.marks and UPDATED not in process.marks
+
+
+def _watch_for_restore(script: str, on_expected: Callable[[], None]) -> None:
+    """Guesses, before a program trains, whether it uses an interface through which slurm-ft restores the state.
+
+    Calls `on_expected` at each sign: now for the script's source, and later when a framework is imported.
+    """
+    source = read_script(script)
+    uses_keep = USES_KEEP.search(source) is not None
+    if uses_keep:
+        on_expected()
+    if not automatic.enabled():
+        return
+    if not uses_keep and USES_FRAMEWORK.search(source):
+        on_expected()
+    for name in FRAMEWORKS:
+        after_import(name, lambda module: on_expected())

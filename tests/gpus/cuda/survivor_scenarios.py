@@ -26,7 +26,7 @@ from slurm_ft.train.replicas import guarded_group, survivors, watching
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import connections
 from slurm_ft.train.runtime.stopping import nccl_errors
-from slurm_ft.train.single_replica.jit import buffers, store
+from slurm_ft.train.single_replica.jit import store
 from tests.gpus.emulated.fork_server import FORK, die, exit_code, serve, start
 from tests.gpus.emulated.trainings import (
     LONG,
@@ -130,7 +130,7 @@ def torch_ends_an_unpatched_survivor(backend):
 
 def uncopied_buffers_are_not_exposed_to_an_abort():
     patch()
-    buffers.MAX_BYTES = 0
+    store.MAX_BUFFER_BYTES = 0
     nccl_errors.abort_after = mock.Mock(side_effect=AssertionError("the write may abort the collectives"))
     with tempfile.TemporaryDirectory() as folder:
         code = lose_rank_0(folder, "legacy", "forward", lambda training: training.step(3))

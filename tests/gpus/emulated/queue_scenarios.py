@@ -19,7 +19,7 @@ from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
 from slurm_ft.train.replicas import nccl, survivors, watchdog
 from slurm_ft.train.replicas.healing import barrier
-from slurm_ft.train.single_replica.jit import buffers, device_reads, store
+from slurm_ft.train.single_replica.jit import device_reads, store
 from slurm_ft.train.state.errors import InvalidState
 from tests.gpus.emulated.fork_server import FORK
 from tests.gpus.emulated.trainings import TIMEOUT, Training, assert_checkpoint_holds, open_store, port_of, two_ranks
@@ -285,7 +285,7 @@ def blocked_survivor_gives_up(kind):
     store.BLOCKED_TIMEOUT_WITH_HANDLER = 0.0
     device_reads.GIVE_UP_AFTER = 0.3
     if not is_early:
-        buffers.MAX_BYTES = 0
+        store.MAX_BUFFER_BYTES = 0
 
     def write(jit):
         with pytest.raises(InvalidState, match="GPU_MAX_HW_QUEUES"):

@@ -20,7 +20,7 @@ from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.train import keep
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
-from slurm_ft.train.replicas.healing.catch_up import coordinator, copies, provider
+from slurm_ft.train.replicas.healing.catch_up import coordinator, offers, provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
@@ -214,14 +214,14 @@ def donor_copies_into_pinned_memory():
     may_allocate = threading.Event()
     buffers = weakref.WeakValueDictionary()
 
-    def host_buffer(like, allocate=copies.host_buffer):
+    def host_buffer(like, allocate=offers.host_buffer):
         assert may_allocate.wait(TIMEOUT)
         buffer = allocate(like)
         assert buffer.is_pinned()
         buffers[id(buffer)] = buffer
         return buffer
 
-    copies.host_buffer = host_buffer
+    offers.host_buffer = host_buffer
     donor, joiner = (PeerTransport(LONG, host="127.0.0.1", key=b"k" * 32, stall=TIMEOUT) for _ in range(2))
     with training() as run:
         offering = provider.Provider(run.manager, mock.Mock(transport=donor, replica=0))
@@ -236,7 +236,7 @@ def donor_copies_into_pinned_memory():
             run.optimizer.step()
             states[step] = {name: each.tolist() for name, each in run.manager.interval.tensors_to_copy().items()}
         for step in (3, 4):
-            received = joiner.prefetch([donor.metadata()], copies.copy_name(step), 0, None)
+            received = joiner.prefetch([donor.metadata()], offers.copy_name(step), 0, None)
             assert {name: each.tolist() for name, each in received.items()} == states[step]
         assert [bool(buffer.any()) for buffer in buffers.values()] == [True] * 8
 

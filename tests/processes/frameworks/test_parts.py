@@ -25,11 +25,11 @@ from slurm_ft.train.single_replica import catalog, journal, room  # noqa: E402
 from slurm_ft.train.single_replica.adapters import checkpoint_files, protector  # noqa: E402
 from slurm_ft.train.single_replica.jit import shares, store  # noqa: E402
 from slurm_ft.train.single_replica.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.single_replica.loop_recovery import StoredStates  # noqa: E402
 from slurm_ft.train.single_replica.memory import snapshots  # noqa: E402
 from slurm_ft.train.single_replica.patches import ddp  # noqa: E402
 from slurm_ft.train.single_replica.state import rank_state  # noqa: E402
 from slurm_ft.train.single_replica.state.parallelism import find_sources  # noqa: E402
-from slurm_ft.train.single_replica.stored_states import StoredStates  # noqa: E402
 from slurm_ft.train.state import data_position  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
 

@@ -17,7 +17,7 @@ from transport_workers import KEY, OTHER_KEY, big_state, expect, same
 from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport import PeerGone, PeerTransport, routes, wire
 from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses
-from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
+from slurm_ft.train.replicas.healing.transport.receiver import IncomingState
 
 FAST = {"hsn0", "hsn1", "hsn2", "hsn3"}
 NEVER = timedelta(hours=1)

@@ -21,7 +21,7 @@ from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.single_replica import room
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.journal import JournaledTraining
-from slurm_ft.train.single_replica.memory import slices, snapshot_slots, snapshot_store
+from slurm_ft.train.single_replica.memory import contents, snapshot_slots, snapshot_store
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.state.training_state import TrainingState
 
@@ -86,7 +86,7 @@ class Threads(collectives.ReplicaGroup):
             tensor.copy_(self.gather(tensor.clone())[source])
 
         dist = SimpleNamespace(broadcast=broadcast, get_process_group_ranks=lambda group: list(range(self.size)))
-        monkeypatch.setattr(slices, "dist", dist)
+        monkeypatch.setattr(contents, "dist", dist)
         monkeypatch.setattr(collectives, "replica", lambda: self)
         return type("ProcessGroup", (), {"size": lambda _: self.size, "rank": lambda _: self.rank})()
 

@@ -12,9 +12,8 @@ pytest.importorskip("torch")
 
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
-from slurm_ft.train.single_replica.jit import hand_over, targets
-from slurm_ft.train.single_replica.jit.hand_over import HandOver, Ring
-from slurm_ft.train.single_replica.jit.targets import KeeperLost, StorageTarget
+from slurm_ft.train.single_replica.jit import hand_over
+from slurm_ft.train.single_replica.jit.hand_over import HandOver, KeeperLost, Ring, StorageTarget
 from slurm_ft.util import durable
 from tests.support.waiting import STARTUP
 
@@ -116,6 +115,6 @@ def test_rank_stays_in_touch_with_its_agent_during_a_slow_flush(tmp_path, monkey
         assert ticked.wait(STARTUP)
 
     monkeypatch.setattr(durable, "flush", flush)
-    monkeypatch.setattr(targets, "TICK_INTERVAL", 0.001)
+    monkeypatch.setattr(hand_over, "TICK_INTERVAL", 0.001)
     StorageTarget(manifest, ticked.set, patience=math.inf).put(piece, memoryview(b"x"))
     assert jit_files.is_stored([tmp_path], manifest)

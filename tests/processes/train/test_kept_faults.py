@@ -18,7 +18,7 @@ import torch
 from slurm_ft import env
 from slurm_ft.train.kept import Kept, keep
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
-from slurm_ft.train.single_replica.memory import live_store, selection, snapshots
+from slurm_ft.train.single_replica.memory import live, selection, snapshots
 from slurm_ft.train.state.tensor_layout import Entry
 from slurm_ft.train.state.training_state import TrainingState
 from tests.processes.train import fake_keeper
@@ -161,7 +161,7 @@ def memories() -> int:
 
 @pytest.mark.parametrize("mode", ["live", "snapshot"])
 def test_memory_is_freed_when_the_layout_changes(keeper: Keeper, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live_store, "RECORD_HEADROOM", 0)  # so that a record outgrows its room
+    monkeypatch.setattr(live, "RECORD_HEADROOM", 0)  # so that a record outgrows its room
     counters = {"all": Counter()}
     model, optimizer, kept = started(mode, extra=counters)
     kept.restore()

@@ -17,8 +17,7 @@ from slurm_ft.keeper.memory_format import COPIES, PAGE, TENSORS
 from slurm_ft.train.recovery import resume
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.single_replica.memory import selection
-from slurm_ft.train.single_replica.memory.live import Live
-from slurm_ft.train.single_replica.memory.live_store import overlapping
+from slurm_ft.train.single_replica.memory.live import Live, overlapping
 from slurm_ft.train.single_replica.memory.mapping import KeptMemory
 from slurm_ft.train.single_replica.memory.snapshots import Snapshot, SnapshotBuffer
 from slurm_ft.train.single_replica.state.checksums import KINDS, checksum, verify_checksum

@@ -20,8 +20,8 @@ from slurm_ft.train import notices
 from slurm_ft.train.recovery.candidate import JIT, NEIGHBOR, SNAPSHOT
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.journal import JournaledTraining
-from slurm_ft.train.single_replica.memory import slices, snapshot_store, snapshots, stored
-from slurm_ft.train.single_replica.memory.slices import Slices
+from slurm_ft.train.single_replica.memory import contents, snapshot_store, snapshots, stored
+from slurm_ft.train.single_replica.memory.contents import Slices
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.single_replica.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.single_replica.state import parallelism
@@ -494,8 +494,8 @@ def test_snapshot_with_the_two_records_of_earlier_releases_is_restored(job):
 @pytest.mark.parametrize("ranks", [2, 3, 7])
 @pytest.mark.parametrize("scale", [1, 101])
 def test_each_replicated_byte_is_in_one_rank_and_returns_to_all(monkeypatch, ranks, scale):
-    monkeypatch.setattr(slices, "MIN_BYTES", 1)
-    monkeypatch.setattr(slices, "BROADCAST_BYTES", 1000)
+    monkeypatch.setattr(contents, "MIN_SLICED_BYTES", 1)
+    monkeypatch.setattr(contents, "BROADCAST_BYTES", 1000)
     threads = Threads(ranks)
     group = threads.stand_in(monkeypatch)
     tensors = {

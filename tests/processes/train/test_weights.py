@@ -19,8 +19,7 @@ from torchft.local_sgd import DiLoCo, LocalSGD
 from slurm_ft.core.divergence import Fingerprint, same_weights
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.monitors import weights
-from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
-from slurm_ft.train.runtime.monitors.weights import WeightMonitor
+from slurm_ft.train.runtime.monitors.weights import LoadTracker, WeightMonitor
 
 
 class Rank:

@@ -28,9 +28,9 @@ from slurm_ft.train.replicas.healing.transport import (
     PeerTransport,
     TransportError,
     fabric,
-    incoming,
 )
-from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
+from slurm_ft.train.replicas.healing.transport import receiver as receiver_module
+from slurm_ft.train.replicas.healing.transport.receiver import IncomingState
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
@@ -426,7 +426,7 @@ def other_weights_may_be_frozen_after_a_prefetch() -> None:
 def trained_weights_are_checksummed_once() -> None:
     own = adapted_state(1, 9)
     for names, expected in ((FROZEN, 3000 + ADAPTER_BYTES), ((), 4 * 720 + ADAPTER_BYTES)):
-        with mock.patch.object(incoming, "digest", wraps=incoming.digest) as digest:
+        with mock.patch.object(receiver_module, "digest", wraps=receiver_module.digest) as digest:
             heal(make(into=lambda: own), donor_with_frozen(adapted_state(1, 2), names))
         assert sum(len(buffer) for call in digest.call_args_list for buffer in call.args[0]) == expected
 

@@ -8,7 +8,7 @@ import pytest
 
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
+from slurm_ft.train.runtime.monitors.weights import LoadTracker
 
 
 @pytest.fixture

@@ -13,16 +13,7 @@ import slurm_ft.train
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.train import notices
 from slurm_ft.train.hooks import ADAPTERS
-from slurm_ft.train.patches import (
-    observer,
-    registry,
-    status_page,
-    torch,
-    torchft,
-    torchft_internals,
-    versions,
-    wrapping,
-)
+from slurm_ft.train.patches import observer, registry, torch, torchft, torchft_internals, versions, wrapping
 
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_FILES = [*TRAIN.glob("patches/**/*.py"), *TRAIN.glob("single_replica/patches/*.py")]
@@ -132,7 +123,7 @@ def test_nightly_that_shadows_the_release_is_recognized(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("page", ["<html></html>", "<h3>Heartbeats</h3><li>replica_0 (12 ms)</li>"])
 def test_unknown_status_page_warns(capsys, page):
-    assert status_page.parse(page) == ({}, {})
+    assert torchft_internals.parse_status_page(page) == ({}, {})
     assert "unknown format" in capsys.readouterr().err
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.train import last_save
-from slurm_ft.train.recovery import flushing
+from slurm_ft.train.recovery import pending_checkpoint
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.replicas.lighthouse import LighthouseStatus
@@ -211,18 +211,18 @@ def test_slow_flush_lets_training_continue_and_its_failure_fails_the_checkpoint(
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(flushing, "PATIENCE", 0.0)
+    monkeypatch.setattr(pending_checkpoint, "FLUSH_PATIENCE", 0.0)
     saver = Saver(0, 1)
     saver.receive_request({"id": "a"})
     assert saver.due(1)
-    flushed = flushing.flush_briefly(str(tmp_path))
+    flushed = pending_checkpoint.flush_briefly(str(tmp_path))
     saver.answer(1, str(tmp_path), True, "", flushed=flushed)
     (thread,) = [thread for thread in threading.enumerate() if thread.name == "checkpoint-flush"]
     reported_early = list(wire.sent)
     server_answers.set()
     thread.join()
     assert reported_early == []
-    assert not flushing.has_succeeded(flushed)
+    assert not pending_checkpoint.is_flushed(flushed)
     (report,) = wire.sent
     assert "not flushed to disk: OSError: [Errno 122] Disk quota exceeded" in report["error"]
 

@@ -24,7 +24,7 @@ from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter
 from slurm_ft.train.replicas import collectives
-from slurm_ft.train.single_replica.jit import exchange, requests
+from slurm_ft.train.single_replica.jit import exchange
 from slurm_ft.train.state import codec
 from slurm_ft.wire.peer_stream import TransportError
 
@@ -54,16 +54,16 @@ REVIEWED = {
     "submit/job_entry.py": (1, FILE),
     "train/single_replica/adapters/trainer_log.py": (1, KEPT),
     "train/data/stream.py": (2, POSITION),
-    "train/patches/deferred_server.py": (1, NO_PICKLE),
+    "train/patches/torchft.py": (1, NO_PICKLE),
     "train/single_replica/patches/lightning.py": (1, SIGNED),
     "train/patches/titan/v0_5/checkpoint.py": (1, SIGNED),
     "train/recovery/checkpoint_writer.py": (1, SIGNED),
     "train/single_replica/disk.py": (1, FILE),
-    "train/single_replica/jit/requests.py": (2, SIGNED),
+    "train/single_replica/jit/exchange.py": (3, SIGNED),
     "train/single_replica/jit/shares.py": (1, NO_PICKLE),
     "train/single_replica/jit/store.py": (6, KEPT),
     "train/recovery/last_save.py": (1, SIGNED),
-    "train/single_replica/memory/slices.py": (1, NO_PICKLE),
+    "train/single_replica/memory/contents.py": (1, NO_PICKLE),
     "train/single_replica/script_checkpoints.py": (2, KEPT),
     "train/single_replica/step_state.py": (1, KEPT),
     "train/replicas/healing/transport/pickled.py": (1, SIGNED),
@@ -73,7 +73,6 @@ REVIEWED = {
     "train/replicas/optimizer/preview.py": (1, AUTHENTICATED),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/communication/collectives.py": (3, SIGNED),
-    "train/single_replica/jit/exchange.py": (1, SIGNED),
     "train/runtime/flight_records.py": (1, OWN),
     "train/runtime/communication/step_agreement.py": (2, NO_PICKLE),
     "train/state/codec.py": (2, UTILITY),
@@ -226,7 +225,7 @@ def test_requested_payloads_must_be_signed(use_key, key, expected):
     store = dist.HashStore()
 
     def in_rank(rank):
-        made = requests.PayloadRequests(mock.Mock(retained=lambda: {7: {rank: b"%d" % rank}}), "token")
+        made = exchange.PayloadRequests(mock.Mock(retained=lambda: {7: {rank: b"%d" % rank}}), "token")
         vars(made).update(_rank=rank, _size=2, _store=store, _prefix="token")
         return made
 

@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.state.codec import SCALARS
-from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import State, Stateful
+from slurm_ft.train.state.training_state import Values
 
 MAX_SMALL_VALUES = 1000
 """An entry of `extra` with more values is too expensive to copy at every step."""

@@ -1,7 +1,7 @@
 """Lets a restarted replica run its first pass at its peers' step, before it is healed.
 
 That pass compiles the model while the peers train on. A script may also evaluate or export the model at the top of its
-loop, so `optimizer.steps` first fetches a copy of the weights of that step (healing/catch_up/copies.py).
+loop, so `optimizer.steps` first fetches a copy of the weights of that step (healing/catch_up/offers.py).
 """
 
 from __future__ import annotations

@@ -23,7 +23,6 @@ from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.codec import SCALARS
-from slurm_ft.train.state.dict_values import Values, is_plain_dict
 from slurm_ft.train.state.shards import (
     State,
     Stateful,
@@ -32,7 +31,7 @@ from slurm_ft.train.state.shards import (
     optimizer_state,
     parameters_of,
 )
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.training_state import TrainingState, Values, is_plain_dict
 
 
 class ReplicatedState(TrainingState):

@@ -25,8 +25,8 @@ from torch.distributed.tensor import DTensor
 from slurm_ft.train.replicas.optimizer import rank_values
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.state.codec import SCALARS
-from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import State
+from slurm_ft.train.state.training_state import Values
 
 LAYOUTS_KEY = "entry_layouts"
 Layout = tuple[Any, ...]

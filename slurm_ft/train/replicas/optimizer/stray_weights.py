@@ -15,8 +15,8 @@ from torch.distributed.tensor import DTensor
 from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler_or_scaler
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import refusal
-from slurm_ft.train.state.dict_values import Values
 from slurm_ft.train.state.shards import local_shard, parameters_of
+from slurm_ft.train.state.training_state import Values
 
 SAMPLED_STEPS = (2, 3, 4)
 """Counted from the loop's start in this process. A script may create its EMA in the first."""

@@ -1,11 +1,14 @@
 """The files that earlier attempts have written and the agents have preserved, as checkpoint_guard.py sees them.
 
+They are set aside when the program overwrites, replaces or deletes them.
 Like hooks.py, this module needs only the standard library.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from typing import NamedTuple
 
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.preserved import PreservedFile
@@ -129,3 +132,89 @@ def describe_rewritten_files(series: preserved.Series) -> str:
         f"the retry was not seen to load a checkpoint. The function's earlier files are kept in {places}. "
         f"If it has started over, stop the run, copy its checkpoint back, and {SUBMITIT_REMEDY}"
     )
+
+
+class GuardedAttempt:
+    """One rank's attempt. Its `CheckpointGuard` tells it what happens, and the other parts only read it.
+
+    Attributes:
+        earlier: The files of the attempts before it.
+        steps: Its optimizer steps so far.
+        is_checkpointable: Whether the program is a submitit function with a `checkpoint` method.
+        must_resume: Whether the run is to end if that function ignores its checkpoint.
+    """
+
+    def __init__(self, run: str, replica: str, rank: str) -> None:
+        self.run = run
+        self.replica = replica
+        self.rank = rank
+        self.earlier = EarlierFiles(run, replica)
+        self.steps = 0
+        self.is_checkpointable = False
+        self.must_resume = False
+
+    def record_step(self, step: int) -> None:
+        self.steps = step
+
+    def mark_checkpointable(self, must_resume: bool) -> None:
+        self.is_checkpointable = True
+        self.must_resume = must_resume
+
+    @property
+    def counts_any_file(self) -> bool:
+        """Whether each rewritten file may be a checkpoint, and reading any written file may be a resume."""
+        uses_optimizer = self.steps > 0 or self.earlier.steps > 0
+        return self.is_checkpointable and not uses_optimizer
+
+    @property
+    def must_resume_from_any_file(self) -> bool:
+        return self.must_resume and self.counts_any_file
+
+    def current_series(self) -> preserved.Series:
+        return preserved.current_series(self.run, self.replica)
+
+    def all_series(self) -> list[preserved.Series]:
+        return preserved.all_series(self.run, self.replica)
+
+
+class ThreatenedFile(NamedTuple):
+    """A preserved file that the program is about to destroy."""
+
+    link: PreservedFile
+    path: str  # the real path at which the program does so
+    in_place: bool  # whether it writes into the file, rather than replacing or deleting it
+
+
+class FileProtector:
+    """Finds the preserved file at a path, and sets it aside. Its methods may raise OSError."""
+
+    def __init__(self, attempt: GuardedAttempt, report: Callable[[str, str], None]) -> None:
+        self._attempt = attempt
+        self._report = report
+
+    def find(self, path: str, in_place: bool) -> ThreatenedFile | None:
+        """Returns the preserved file that destroying `path` would harm, if any."""
+        earlier = self._attempt.earlier
+        if not earlier.by_identity:
+            return None
+        link = earlier.find(os.stat(path, follow_symlinks=in_place))
+        path = os.path.realpath(path)
+        if link is None or path == os.path.realpath(link.kept):
+            return None
+        return ThreatenedFile(link, path, in_place)
+
+    def set_aside(self, file: ThreatenedFile) -> None:
+        """Makes sure that the file survives. An empty file may take its place."""
+        link, path, in_place = file
+        if not link.is_linked and not self._is_still_preserved(link):
+            return
+        try:
+            link.set_aside(path, in_place)
+        except FileNotFoundError:  # another rank was faster
+            pass
+        except OSError as error:
+            self._report("not_preserved", f"cannot keep {path} from being overwritten or deleted: {error.strerror}")
+
+    def _is_still_preserved(self, link: PreservedFile) -> bool:
+        """Returns False once some rank has resumed, and has dropped the links."""
+        return any(link in series.links() for series in self._attempt.all_series())

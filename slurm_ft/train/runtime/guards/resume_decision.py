@@ -14,7 +14,7 @@ from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.preserved import STARTED_OVER, PreservedFile
 from slurm_ft.train.runtime import attachment, refusal, restoring
 from slurm_ft.train.runtime.guards import earlier_files
-from slurm_ft.train.runtime.guards.guarded_attempt import GuardedAttempt
+from slurm_ft.train.runtime.guards.earlier_files import GuardedAttempt
 from slurm_ft.train.runtime.monitors.own_saves import OTHER_SUFFIXES
 
 

@@ -9,6 +9,8 @@ index. The distance between two fingerprints estimates the distance between the 
 one reads all parameters, so only every n-th commit is sampled. n is a power of two, so ranks with different n still
 have samples in common.
 
+The report that the program trains also says what it has loaded, so the controller learns whether a restart has resumed.
+
 Like hooks.py, this module needs only the standard library. It uses the torch that the program has imported.
 """
 
@@ -28,7 +30,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
 from slurm_ft.train.runtime import managers
-from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
 from slurm_ft.train.runtime.program import world_size
 from slurm_ft.util.debug_log import debug
 
@@ -44,6 +45,33 @@ FOLD = 1021
 """The period of the sign pattern. It is a prime, so it does not line up with matrix rows."""
 STEPS = 3
 """Training steps after which the program counts as training. torch takes one itself to initialize state."""
+
+
+class LoadTracker:
+    """Follows torch.load(), which torch.distributed.checkpoint also calls, and the verdict of checkpoint_guard.py.
+
+    Attributes:
+        loaded: True after a load of the run's own checkpoint, and False without any load. None if the program has
+            loaded only other files: they may be its data, its initial weights or the copy of a checkpoint.
+    """
+
+    def __init__(self) -> None:
+        self.loaded: bool | None = False
+        self.newest_mtime: float | None = None
+
+    def record_resume(self, file: Any) -> None:
+        """Records that the program has read one of the run's checkpoints, in any format."""
+        self.loaded = True
+        self.record(file)
+
+    def record(self, file: Any) -> None:
+        """Records that torch.load() has read this path or file object."""
+        if not self.loaded:
+            self.loaded = None
+        with contextlib.suppress(OSError, TypeError, ValueError):  # a buffer in memory, for example
+            path = file if isinstance(file, os.PathLike) else getattr(file, "name", file)
+            newest_before = 0.0 if self.newest_mtime is None else self.newest_mtime
+            self.newest_mtime = max(os.stat(path).st_mtime, newest_before)
 
 
 class CommittedStep(NamedTuple):

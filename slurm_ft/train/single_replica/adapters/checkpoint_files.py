@@ -1,16 +1,22 @@
-"""Recognizes the framework checkpoints from which training can resume, and keeps them through Trainer's rotation."""
+"""The frameworks' checkpoints on disk: their directory, which of them can be resumed, and Trainer's rotation."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import shutil
+import sys
 import zipfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.file_formats import is_truncated
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.single_replica.journal import JournaledTraining
+from slurm_ft.train.world.volatile import mask
 from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.kept_files import set_aside
@@ -122,3 +128,33 @@ def set_torn_aside(path: Path) -> None:
 
 def warn_of_partial(path: str | Path, lacking: str) -> None:
     warn("partial_checkpoint", f"ignoring {path}, which the script asks for: it lacks {lacking}")
+
+
+def keep_first_directories(training: JournaledTraining, directories: Mapping[str, str]) -> dict[str, str]:
+    """Takes the script's directories by their role, and returns those that it must replace. A collective.
+
+    The checkpoints stay in the directory of the first attempt, if the script makes up a new name in each. Only the
+    framework's settings change. Whatever else the script writes goes to the new name, as it would under torchrun.
+    """
+    local = {role: os.path.abspath(path) for role, path in directories.items() if "://" not in path}
+    outputs, patterns, replaced = collectives.replica().broadcast(lambda: _choose_directories(training, local))
+    with training.changing() as entry:
+        entry.outputs = outputs
+        entry.patterns = patterns
+    training.add_places(next(iter(outputs.values()), ""))
+    return {role: path for role, path in replaced.items() if role in local}
+
+
+def _choose_directories(training: JournaledTraining, directories: Mapping[str, str]) -> tuple[dict[str, str], ...]:
+    """Returns the entry's outputs and patterns, and the first directories that replace new ones."""
+    # Masked now, because only this job knows its ID.
+    patterns = {role: mask(path) for role, path in directories.items()}
+    replaced = {}
+    for role, new in directories.items():
+        first = training.entry.outputs.get(role, new)
+        is_generated = training.entry.patterns.get(role) == patterns[role]
+        is_users_choice = not training.is_restarted and not is_generated
+        if first != new and not is_users_choice and os.path.isdir(first):
+            print(f"slurm-ft: this training's checkpoints stay in {first}, and do not go to {new}", file=sys.stderr)
+            replaced[role] = first
+    return {**directories, **replaced}, patterns, replaced

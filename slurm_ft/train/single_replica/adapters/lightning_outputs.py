@@ -9,7 +9,7 @@ from typing import Any
 
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.single_replica import journal
-from slurm_ft.train.single_replica.adapters import directories
+from slurm_ft.train.single_replica.adapters import checkpoint_files
 from slurm_ft.train.single_replica.patches import csv_logs
 
 FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
@@ -68,7 +68,7 @@ def keep_directories(training: journal.JournaledTraining, trainer: Any) -> None:
         if has_same_parent and not os.path.exists(logger.log_dir):  # otherwise the script is using the new one
             csv_logs.keep_version(logger, recorded[role])
     paths = {role: str(callback.dirpath) for role, callback in callbacks.items()}
-    for role, first in directories.keep_first(training, paths).items():
+    for role, first in checkpoint_files.keep_first_directories(training, paths).items():
         callbacks[role].dirpath = os.path.realpath(first)  # with another, ModelCheckpoint would forget the best model
     logs = {role: os.path.abspath(logger.log_dir) for role, logger in loggers.items()}
     with training.changing() as entry:

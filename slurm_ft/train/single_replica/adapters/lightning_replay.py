@@ -13,7 +13,6 @@ from typing import Any
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.runtime.communication import collectives
-from slurm_ft.train.single_replica.adapters.hook_entries import Checksums, WatchedCheckpoint
 from slurm_ft.train.single_replica.adapters.lightning_changes import SWA, ChangingState, EpochChanges
 from slurm_ft.train.single_replica.adapters.protector import (
     CALLBACKS_DONE,
@@ -23,6 +22,7 @@ from slurm_ft.train.single_replica.adapters.protector import (
     Protector,
     StatefulFunctions,
 )
+from slurm_ft.train.single_replica.adapters.replay import Checksums, WatchedCheckpoint
 from slurm_ft.train.single_replica.adapters.script_attributes import Counters
 from slurm_ft.train.single_replica.patches import lightning as patches
 from slurm_ft.train.single_replica.state import parallelism

@@ -31,7 +31,7 @@ from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.registry import PATCHES
 from slurm_ft.train.patches.versions import describe_supported
-from slurm_ft.train.recovery import flushing
+from slurm_ft.train.recovery import pending_checkpoint
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Recovery
@@ -44,8 +44,7 @@ from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.single_replica import room
 from slurm_ft.train.single_replica.adapters import script_attributes
-from slurm_ft.train.single_replica.adapters.hook_entries import Checksums
-from slurm_ft.train.single_replica.adapters.replay import Replay, first_name
+from slurm_ft.train.single_replica.adapters.replay import Checksums, Replay, first_name
 from slurm_ft.train.single_replica.adapters.restoring import FrameworkCheckpoints, Trained, check_frozen
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.disk import CheckpointRecord
@@ -53,12 +52,11 @@ from slurm_ft.train.single_replica.jit.store import JitStore
 from slurm_ft.train.single_replica.journal import JournaledTraining
 from slurm_ft.train.single_replica.keep import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, watch_jit, with_keeper
 from slurm_ft.train.single_replica.keeping import Kept
-from slurm_ft.train.single_replica.loop_recovery import saving_final_state
+from slurm_ft.train.single_replica.loop_recovery import StoredStates, saving_final_state
 from slurm_ft.train.single_replica.memory.snapshot_store import SnapshotPolicy
 from slurm_ft.train.single_replica.opening import Given, open_training, require_own_draws
 from slurm_ft.train.single_replica.state import parallelism
 from slurm_ft.train.single_replica.step_state import StepState
-from slurm_ft.train.single_replica.stored_states import StoredStates
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
@@ -694,8 +692,8 @@ class Protector:
             else None
         )
         self.checkpoints.add(step, saved.path, record, has_trained_weights)
-        self._flushed = flushing.flush_briefly(saved.path)
-        is_durable = group.all(flushing.has_succeeded(self._flushed))
+        self._flushed = pending_checkpoint.flush_briefly(saved.path)
+        is_durable = group.all(pending_checkpoint.is_flushed(self._flushed))
         if is_durable and group.rank == 0:
             Catalog(self.training).delete_before(step)
         if not self.answering and not self._saver.used_by_script:

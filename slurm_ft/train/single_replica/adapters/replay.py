@@ -23,20 +23,80 @@ parameters after other steps. Changes to the optimizer's tensors are not noticed
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import NamedTuple
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.patches.torch_internals import trained_parameters
 from slurm_ft.train.runtime.communication import collectives
-from slurm_ft.train.single_replica.adapters.hook_entries import Checksums, checksums
 from slurm_ft.train.single_replica.state.rank_state import RankState
-from slurm_ft.train.state import fingerprint
+from slurm_ft.train.state import fingerprint, tensor_bytes
 from slurm_ft.train.state.training_state import BUFFER, TrainingState
 from slurm_ft.util.debug_log import suppress_logged
 
+Checksums = dict[str, int]
+STANDARD = ("state_dict", "optimizer_states", "lr_schedulers", "loops", "callbacks", "hyper_parameters")
+"""Lightning's own entries."""
+
 OPTIMIZER = "optimizer."
+
+
+def checksums(entries: Mapping[Any, Any], prefix: str = "") -> Checksums:
+    """Returns the checksums of what a script's hooks add to a checkpoint.
+
+    It opens nested dicts, so that a timestamp does not hide the state beside it.
+    """
+    found = {}
+    for key, value in entries.items():
+        name = f"{prefix}{key}"
+        if isinstance(value, dict):
+            found[name] = len(value)
+            found |= checksums(value, f"{name}.")
+        else:
+            data, tensors = tensor_bytes.split(value)
+            shards = fingerprint.readable_shards({str(index): each for index, each in enumerate(tensors)})
+            found[name] = hash((zlib.crc32(data), *(fingerprint.checksum(shard) for _, shard in shards)))
+    return found
+
+
+class WatchedCheckpoint(dict[str, Any]):
+    """Adds the checksums of the entries that are read to `loaded`. An entry is state only if the script loads it."""
+
+    def __init__(self, checkpoint: Mapping[str, Any], loaded: Checksums) -> None:
+        super().__init__(checkpoint)
+        self._loaded = loaded
+
+    def _note(self, key: str) -> None:
+        if key in self and key not in STANDARD and key not in self._loaded:
+            # A hook may have added what cannot be pickled.
+            with suppress_logged(f"the checkpoint's entry {key!r} is not compared", Exception):
+                self._loaded.update(checksums({key: super().__getitem__(key)}))
+
+    def __getitem__(self, key: str) -> Any:
+        self._note(key)
+        return super().__getitem__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self._note(key)
+        return super().get(key, default)
+
+    def pop(self, key: str, *default: Any) -> Any:
+        self._note(key)
+        return super().pop(key, *default)
+
+    def items(self) -> Any:
+        for key in self:
+            self._note(key)
+        return super().items()
+
+    def __iter__(self) -> Iterator[str]:
+        """With this override, Python's own copies of a dict use `__getitem__`."""
+        return super().__iter__()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
 
 
 class Reading(NamedTuple):

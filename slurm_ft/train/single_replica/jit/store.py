@@ -17,7 +17,7 @@ import pickle
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -31,11 +31,9 @@ from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.single_replica import room
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.jit import shares
-from slurm_ft.train.single_replica.jit.buffers import LargeBuffers
 from slurm_ft.train.single_replica.jit.device_reads import DeviceReads
-from slurm_ft.train.single_replica.jit.exchange import ByteExchange
+from slurm_ft.train.single_replica.jit.exchange import ByteExchange, PayloadRequests
 from slurm_ft.train.single_replica.jit.hand_over import COPIES, HandOver, Ring
-from slurm_ft.train.single_replica.jit.requests import PayloadRequests
 from slurm_ft.train.single_replica.patches.ddp import GradientOrder, allows_uneven_inputs
 from slurm_ft.train.single_replica.state import rank_state
 from slurm_ft.train.state import tensor_bytes
@@ -62,6 +60,10 @@ CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer st
 DEFERRED = "deferred."
 MAX_RECORD_BYTES = 256 << 20
 """The limit for the tensors in the record, which is read and broadcast as a whole."""
+
+MAX_BUFFER_BYTES = 1 << 30
+"""Buffers are copied up to this total size, smallest first. Larger ones are masks or quantized weights, which do not
+change, and whose copy might not fit."""
 
 
 class CommittedState(NamedTuple):
@@ -537,3 +539,32 @@ def _own_stream(device: torch.device) -> Any:
         return contextlib.nullcontext()
     torch.cuda.set_device(device)
     return torch.cuda.stream(torch.cuda.Stream(device, priority=-1))
+
+
+class LargeBuffers:
+    """Copies the persistent buffers at each commit, on their device. The `small` ones are part of a rank's own state.
+
+    Unlike parameters, buffers change between updates. A forward pass may write them, as to a queue or a codebook. DDP
+    also broadcasts them before each forward pass, and an aborted broadcast leaves garbage.
+    """
+
+    def __init__(self, sources: TrainingState, small: Collection[str]) -> None:
+        self._modules = sources.modules
+        self._names: list[str] = []
+        self.are_all_copied = True
+        buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
+        total = 0
+        for name in sorted(buffers.keys() - set(small), key=lambda name: (buffers[name].numel(), name)):
+            total += buffers[name].numel() * buffers[name].element_size()
+            if total <= MAX_BUFFER_BYTES and tensor_bytes.is_plain(buffers[name]):
+                self._names.append(name)
+            else:
+                self.are_all_copied = False
+
+    def copy(self) -> dict[str, torch.Tensor]:
+        """Returns new tensors, because a writer may still read the previous ones. Does not wait for the device."""
+        copies = {}
+        for name in self._names:
+            _, index, path = name.split(".", 2)
+            copies[name] = self._modules[int(index)].get_buffer(path).detach().clone()  # a module may replace it
+        return copies

@@ -1,4 +1,4 @@
-"""Decides at which training steps a snapshot is taken. It needs no torch.
+"""Decides at which training steps a snapshot is taken, and on how many nodes it fits. It needs no torch.
 
 Nobody can tell what a snapshot slows down: the update that waits for its copy to the host, the collectives that share
 its link, or the data loader that shares its cores. But it can cost no more than its whole duration, until its copy has
@@ -10,12 +10,19 @@ counts of steps, never from a rank's own clock. So they are equal in all ranks, 
 Each ordinary checkpoint starts the pause again, and after two checkpoints without a snapshot the keepers free the
 memory. A restart in the same job keeps the measured duration. A first snapshot that is slower than assumed is measured
 once more.
+
+Snapshots take at most half of a node's free memory. Before any rank allocates, all decide together what fits: four
+times the node's share of the state, twice the share without copies on another node, or nothing.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from typing import NamedTuple
+
+from slurm_ft.keeper.protocol import Room
+from slurm_ft.util.units import format_bytes
 
 PAUSE_FACTOR = 250
 """Snapshots take at most 0.4% of the time. That leaves room for the meetings within 0.5%."""
@@ -28,7 +35,10 @@ SUPERSEDING_CHECKPOINTS = 2
 also complete in all ranks by then."""
 
 Fingerprints = dict[str, int]
-"""The fingerprints of a rank's replicated tensors (slices.py), by their process group."""
+"""The fingerprints of a rank's replicated tensors (contents.py), by their process group."""
+
+SLOTS = 2
+"""A rank's buffers on each node that holds its snapshots: the last one that is safe, and the next."""
 
 
 def are_equal(ranks: list[Fingerprints]) -> bool:
@@ -146,3 +156,51 @@ class SnapshotSchedule:
     def _meet_in(self, seconds: float, status: SnapshotStatus) -> None:
         steps = math.ceil(seconds / status.step_seconds) if status.step_seconds else 1
         self._next_meeting = self.commits + min(max(steps, 1), MAX_STEPS_BETWEEN_MEETINGS)
+
+
+class MemoryRequest(NamedTuple):
+    """The bytes of one rank's snapshot, and the memory of its node."""
+
+    host: str
+    size: int
+    room: Room
+
+
+class MemoryBudget(NamedTuple):
+    """The number of nodes on which each snapshot fits.
+
+    `shortage` says why there are fewer copies than the run would keep. 0 copies means no snapshots.
+    """
+
+    copies: int
+    shortage: str = ""
+
+
+def decide_budget(requests: list[MemoryRequest]) -> MemoryBudget:
+    """Returns the most copies that take at most half of the free memory of every machine."""
+    shortage = ""
+    for copies in range(min(request.room.copies for request in requests), 0, -1):
+        problem = _shortage(requests, copies)
+        if not problem:
+            return MemoryBudget(copies, shortage)
+        shortage = problem
+    return MemoryBudget(0, shortage)
+
+
+def _shortage(requests: list[MemoryRequest], copies: int) -> str:
+    """Returns why this many copies do not fit, or "" if they do."""
+    shares: Counter[str] = Counter()
+    for request in requests:
+        shares[request.host] += request.size
+    incoming = (copies - 1) * max(shares.values())  # any node may become the neighbor of the largest
+    machines: dict[str, dict[str, Room]] = {}
+    for request in requests:
+        machines.setdefault(request.room.machine, {})[request.host] = request.room
+    for rooms in machines.values():
+        of_other_trainings = sum(room.held - room.reusable for room in rooms.values())
+        needed = of_other_trainings + sum(SLOTS * (shares[host] + incoming) for host in rooms)
+        free = min(room.available for room in rooms.values()) + sum(room.held for room in rooms.values())
+        if 2 * needed > free:
+            limit = f"more than half of its free memory ({format_bytes(free)})"
+            return f"they need {format_bytes(needed)} on {min(rooms)}, {limit}"
+    return ""

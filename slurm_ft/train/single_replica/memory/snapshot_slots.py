@@ -22,10 +22,9 @@ from slurm_ft.keeper.memory_format import COPIES, DIVERGED, FORMAT
 from slurm_ft.keeper.protocol import TRAINING, EntryNotFound, KeeperRefused, Room, close_all
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import SNAPSHOT
-from slurm_ft.train.single_replica.memory.budget import SLOTS
 from slurm_ft.train.single_replica.memory.contents import Listed
 from slurm_ft.train.single_replica.memory.mapping import KeptMemory
-from slurm_ft.train.single_replica.memory.schedule import Fingerprints
+from slurm_ft.train.single_replica.memory.schedule import SLOTS, Fingerprints
 from slurm_ft.train.single_replica.memory.snapshots import Snapshot, SnapshotBuffer
 from slurm_ft.train.single_replica.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.state.codec import UnsupportedValue, encode

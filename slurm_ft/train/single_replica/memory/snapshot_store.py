@@ -36,9 +36,16 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.gpu import device as rank_gpu
 from slurm_ft.train.single_replica import room
 from slurm_ft.train.single_replica.journal import JournaledTraining, current_attempt
-from slurm_ft.train.single_replica.memory import budget, contents
+from slurm_ft.train.single_replica.memory import contents
 from slurm_ft.train.single_replica.memory.contents import Contents, Loading
-from slurm_ft.train.single_replica.memory.schedule import SUPERSEDING_CHECKPOINTS, SnapshotSchedule, SnapshotStatus
+from slurm_ft.train.single_replica.memory.schedule import (
+    SUPERSEDING_CHECKPOINTS,
+    MemoryBudget,
+    MemoryRequest,
+    SnapshotSchedule,
+    SnapshotStatus,
+    decide_budget,
+)
 from slurm_ft.train.single_replica.memory.snapshot_slots import SnapshotSlots, record_capacity
 from slurm_ft.train.single_replica.memory.snapshots import Snapshot
 from slurm_ft.train.single_replica.memory.statement import SnapshotStatement
@@ -333,17 +340,17 @@ class SnapshotStore:
     def _allocate(self, may_wait: bool) -> bool:
         """Starts to allocate what fits in all ranks. Returns whether the memory is ready."""
         listed = self._contents.list()
-        request: budget.MemoryRequest | str = self.error
+        request: MemoryRequest | str = self.error
         record: dict[str, Any] = {}
         try:
             if self._slots is not None and not self.error:
                 record = self._capture()
                 host = self._environ.get(env.HOST, "")
                 head = Parts.of(listed.layout.to_bytes(), record_capacity(len(encode(record))), ring=1).data
-                request = budget.MemoryRequest(host, head + listed.layout.bank_bytes, self._slots.room())
+                request = MemoryRequest(host, head + listed.layout.bank_bytes, self._slots.room())
         except (OSError, KeeperRefused, UnsupportedValue) as error:
             request = self._error = str(error)
-        granted = self._reduce(request, _decide_budget)
+        granted = self._reduce(request, _budget_or_error)
         if isinstance(granted, str):
             self._turn_off(granted, "see keeper.log")
         elif not granted.copies:
@@ -490,10 +497,10 @@ def _combine_starts(ranks: list[tuple[int, str, float | None]]) -> tuple[int, in
     return sum(sizes), max(sizes), max(obstacles), measurements[0]
 
 
-def _decide_budget(requests: list[budget.MemoryRequest | str]) -> budget.MemoryBudget | str:
+def _budget_or_error(requests: list[MemoryRequest | str]) -> MemoryBudget | str:
     """Returns the budget, or the first error. A rank that cannot ask its keeper sends an error as its request."""
     errors = [each for each in requests if isinstance(each, str)]
-    return errors[0] if errors else budget.decide([each for each in requests if not isinstance(each, str)])
+    return errors[0] if errors else decide_budget([each for each in requests if not isinstance(each, str)])
 
 
 def _gpu_of(sources: TrainingState) -> torch.device | None:

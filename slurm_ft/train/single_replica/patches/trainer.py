@@ -7,16 +7,19 @@ Up to transformers 5.2 that loop is one function, and later versions split it. I
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import signal
+import sys
 import threading
-from collections.abc import Callable, Iterator
+import traceback
+from collections.abc import Callable, Collection, Iterator
+from types import FrameType, ModuleType
 from typing import Any
 
 import torch
 
 from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, wrap, wrapped
-from slurm_ft.train.single_replica.patches import frames
 
 LOSS_TOTALS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 GRPO_ENTROPY = ("entropy_coef", "_last_world_entropy")
@@ -31,6 +34,32 @@ UPDATE = "on_pre_optimizer_step"
 STEP_END = "CallbackHandler.call_event for on_step_end"
 BEFORE_UPDATE = (CALL_EVENT, ITERATION, TRAINING_STEP, UPDATE)
 """What the loop must have called when it is about to update the weights."""
+
+
+class LocalVariables:
+    """The variables of a function that is further up the calling thread's stack."""
+
+    def __init__(self, frame: FrameType) -> None:
+        self._frame = frame
+        self.names = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
+
+    def get(self, name: str) -> Any:
+        return self._frame.f_locals[name]
+
+    def set(self, **values: Any) -> None:
+        variables = self._frame.f_locals
+        for name, value in values.items():
+            variables[name] = value
+        if sys.version_info < (3, 13):  # f_locals is a copy there; see PEP 667
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
+
+
+def find_caller(module: ModuleType, names: Collection[str]) -> LocalVariables | None:
+    """Returns the variables of the innermost running function of `module` that has set all of `names`."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals is vars(module) and all(name in frame.f_locals for name in names):
+            return LocalVariables(frame)
+    return None
 
 
 def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], Any]) -> None:
@@ -139,7 +168,7 @@ def loads_own_state(trainer: Any) -> bool:
 class RunningValues:
     """The sums from which Trainer computes the loss that it logs, and GRPO's adaptive entropy coefficient."""
 
-    def __init__(self, trainer: Any, loop: frames.LocalVariables) -> None:
+    def __init__(self, trainer: Any, loop: LocalVariables) -> None:
         self._values = vars(trainer)
         self._loop = loop
 
@@ -192,7 +221,7 @@ class Hooks:
         self._replay = replay
         self._protector = replay.protector
         self._during_replay = contextlib.ExitStack()
-        self._loop: frames.LocalVariables | None = None
+        self._loop: LocalVariables | None = None
         self._epoch = 0
         self.called: set[str] = set()
         """The hooks that the loop has called as expected."""
@@ -266,7 +295,7 @@ class Hooks:
     def _begin(self, callbacks: Callable[[], None]) -> None:
         trainer = self._trainer
         self.called = {CALL_EVENT}
-        loop = self._loop = frames.find_caller(self._module, LOOP_VARIABLES)
+        loop = self._loop = find_caller(self._module, LOOP_VARIABLES)
         is_started = self._replay.start(loop and RunningValues(trainer, loop))
         trainer.control.should_training_stop = False
         callbacks()
@@ -278,7 +307,7 @@ class Hooks:
             self._begin_replay(loop)
         self._epoch = loop.get("epochs_trained")
 
-    def _begin_replay(self, loop: frames.LocalVariables) -> None:
+    def _begin_replay(self, loop: LocalVariables) -> None:
         trainer = self._trainer
         stack = self._during_replay
         epoch, batches = self._replay.replayed_position()

@@ -80,7 +80,7 @@ class ObservedCheckpoint:
         state: BEGUN, COMPLETE, SYNCED once it would survive a crash of the node, or DISCARDED.
         kept: The directory with the hard links to its files, or ''.
         ends_phase: Whether the next update was that of a new optimizer, as in the next fold or phase.
-        was_ignored: Whether the program has started from another state although this one was in place (unproven.py).
+        was_ignored: Whether the program has started from another state although this one was in place (resume.py).
         moved_to: Where it was last set aside although it showed no damage, or ''.
     """
 

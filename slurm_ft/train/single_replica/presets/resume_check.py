@@ -185,7 +185,7 @@ class ResumeCheck:
         self._report(resumed, verdict.lacking, verdict.doubt)
 
     def _judge_unproven(self, resumed: ObservedCheckpoint, verdict: ResumeVerdict) -> None:
-        """Records what the program has made of a checkpoint whose write may not have ended (unproven.py)."""
+        """Records what the program has made of a checkpoint whose write may not have ended (resume.py)."""
         older = [each for each in self._journal.of_training(self._training) if each.is_complete]
         loaded = Path(self._loaded)
         has_loaded_older = any(loaded.is_relative_to(each.path) for each in older if each.path != resumed.path)

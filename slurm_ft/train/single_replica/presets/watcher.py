@@ -240,7 +240,7 @@ class Watcher:
         return False
 
     def _repeats_unproven(self, path: str) -> bool:
-        """Returns whether the program has come back to a checkpoint that it has not resumed from (unproven.py)."""
+        """Returns whether the program has come back to a checkpoint that it has not resumed from (resume.py)."""
         is_unproven = self.resumed is not None and self.resumed.path == path and not self.resumed.is_complete
         return is_unproven and self._updates > 0 and not self._has_begun
 

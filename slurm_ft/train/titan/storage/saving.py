@@ -14,8 +14,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.recovery import diverged_states
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.recovery.save_options import interval_steps
-from slurm_ft.train.recovery.saver import NOT_FINITE
+from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.stopping import pause

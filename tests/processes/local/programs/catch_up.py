@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from slurm_ft.train import report
 from slurm_ft.train.replicas.healing.catch_up import joiner, provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport
-from slurm_ft.train.replicas.healing.transport.incoming import IncomingState
+from slurm_ft.train.replicas.healing.transport.receiver import IncomingState
 
 MODE = sys.argv[1]
 FOLDER = Path(os.environ["RUN_TEST"])

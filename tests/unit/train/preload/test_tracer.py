@@ -105,10 +105,10 @@ def test_trace_ends_at_what_a_zygote_cannot_repeat(tmp_path, source, why):
 def test_call_that_imports_many_modules_is_checked_only_at_first(tmp_path):
     source = """
 import peft
-from slurm_ft.train.preload import import_checks, surroundings
+from slurm_ft.train.preload import import_checks
 checks = []
-find_change = surroundings.Surroundings.find_change
-surroundings.Surroundings.find_change = lambda self, name: checks.append(name) or find_change(self, name)
+find_change = import_checks.Surroundings.find_change
+import_checks.Surroundings.find_change = lambda self, name: checks.append(name) or find_change(self, name)
 peft.load()
 assert len(checks) == import_checks.CHECKS_PER_CALL
 import scipy

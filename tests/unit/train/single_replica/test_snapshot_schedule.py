@@ -6,8 +6,7 @@ import random
 import pytest
 
 from slurm_ft.keeper.protocol import Room
-from slurm_ft.train.single_replica.memory.budget import MemoryRequest, decide
-from slurm_ft.train.single_replica.memory.schedule import SnapshotSchedule, SnapshotStatus
+from slurm_ft.train.single_replica.memory.schedule import MemoryRequest, SnapshotSchedule, SnapshotStatus, decide_budget
 
 GB = 10**9
 
@@ -130,8 +129,8 @@ def requests(available, sizes=(10, 10), machines="ab", held=0, reusable=0, copie
     ],
 )
 def test_most_copies_that_fit_in_half_of_every_machine(given, copies, shortage):
-    assert decide(given) == (copies, shortage)
+    assert decide_budget(given) == (copies, shortage)
 
 
 def test_ranks_of_a_node_share_its_memory():
-    assert [decide(4 * requests([free, free])).copies for free in (320, 319, 159)] == [2, 1, 0]
+    assert [decide_budget(4 * requests([free, free])).copies for free in (320, 319, 159)] == [2, 1, 0]

@@ -1,14 +1,10 @@
 """Lets a restarted replica compile and fetch its state outside the quorum, while its peers keep training.
 
     directory.py   finds the peers and asks for their status
-    provider.py    a training rank: answers the queries of joining peers, with the help of the next three
-    status.py      a training rank: reports its progress
-    offers.py      a training rank: serves its state in place between two sync steps
-    copies.py      a training rank: copies the state that changes in every training step
-    prefetch.py    a joining rank: fetches the offered state in the background
-    joiner.py      a joining rank: decides what to fetch, and when to request its first quorum
-    interval.py    what both sides need to know about DiLoCo or LocalSGD
-    owner.py       what both sides use of their Manager
+    provider.py    a training rank: reports its progress, and answers the queries of joining peers
+    offers.py      a training rank: serves its state in place, and copies what changes in every training step
+    joiner.py      a joining rank: fetches the state in the background, and decides when to request its first quorum
+    interval.py    what both sides use of their Manager, and of DiLoCo or LocalSGD
 
 The heal inside the quorum still decides what the replica holds. It compares the checksum of every prefetched chunk with
 its donor's and fetches those that differ, so a prefetch that is outdated or incomplete only costs time.

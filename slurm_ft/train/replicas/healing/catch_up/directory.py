@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import queue
-import threading
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import as_completed
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.files import write_atomic
+from slurm_ft.util.threads import in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -114,22 +115,12 @@ class Directory:
 
     def ask_all(self, replicas: Iterable[int], **request: Any) -> Iterator[PeerStatus]:
         """Yields the statuses as they arrive, so that a caller need not wait for a lost node."""
-        responses: queue.SimpleQueue[PeerStatus | None] = queue.SimpleQueue()
-
-        def ask(replica: int) -> None:
-            status = None
-            try:
-                status = self.ask(replica, **request)
-            finally:
-                responses.put(status)
-
-        threads = [threading.Thread(target=ask, args=(replica,), daemon=True) for replica in replicas]
-        for thread in threads:
-            thread.start()
-        for _ in threads:
-            response = responses.get()
-            if response is not None:
-                yield response
+        futures = [in_thread("slurm-ft status", partial(self.ask, replica, **request)) for replica in replicas]
+        for future in as_completed(futures):
+            if error := future.exception():  # one peer's odd response must not end this rank
+                logger.warning("cannot ask a peer for its status: %r", error)
+            elif status := future.result():
+                yield status
 
     def training_peers(self, **request: Any) -> Iterator[PeerStatus]:
         """Yields the statuses of the candidates that are training, as they arrive."""

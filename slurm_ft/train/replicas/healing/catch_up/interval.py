@@ -1,18 +1,19 @@
-"""Divides the state of DiLoCo or LocalSGD into a shared and a local part.
+"""What both sides of a catch-up use of their training: its Manager, and the interval of DiLoCo or LocalSGD.
 
-The shared part changes only in sync steps, and must be equal in all replicas. The local part (the trained weights and
-the inner optimizer's state) changes in every training step. It differs between replicas anyway, so any consistent
-copy of it will do.
+The state of those two has a shared and a local part. The shared part changes only in sync steps, and must be equal in
+all replicas. The local part (the trained weights and the inner optimizer's state) changes in every training step. It
+differs between replicas anyway, so any consistent copy of it will do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 import torch
 
 from slurm_ft.train.patches.torchft_internals import SyncView, fragments
+from slurm_ft.train.replicas.sync_state import SyncState
 from slurm_ft.train.state.shards import local_shard
 from slurm_ft.train.state.training_state import TrainingState
 
@@ -60,3 +61,18 @@ class Interval:
         """Sets DiLoCo's weights to the shared ones after a heal. The donor contributes its local work itself."""
         for part in self._parts:
             part.restore_parameters()
+
+
+class CatchUpManager(Protocol):
+    """What a provider and a joiner use of their Manager."""
+
+    sync_step_state: SyncState
+    computes_before_quorum: bool
+    interval: Interval | None
+    tensors_to_copy: Callable[[], dict[str, torch.Tensor]]
+
+    @property
+    def saving(self) -> bool: ...
+    def current_step(self) -> int: ...
+    def receive_in_place(self) -> None: ...
+    def before_prefetch(self) -> None: ...

@@ -23,12 +23,11 @@ from slurm_ft.train.replicas.healing.transport.cards import PeerAddresses, allow
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
 from slurm_ft.train.replicas.healing.transport.frozen import frozen_first, frozen_numbers
-from slurm_ft.train.replicas.healing.transport.incoming import PartialState
-from slurm_ft.train.replicas.healing.transport.receiver import Fetch
+from slurm_ft.train.replicas.healing.transport.receiver import Fetch, PartialState
 from slurm_ft.train.replicas.healing.transport.routes import Avoided, Lane, Route, routes_over
 from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
 from slurm_ft.train.runtime import gpu, progress
-from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.runtime.rank_info import default_timeouts
 from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
 from slurm_ft.train.state.codec import flatten
 

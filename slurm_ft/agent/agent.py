@@ -55,7 +55,7 @@ from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.util.aio import Tasks, wait_for
+from slurm_ft.util.aio import Tasks
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
@@ -600,7 +600,8 @@ class Agent:
         if not await self._pass_health_check_or_shut_down():
             return
         with contextlib.suppress(TimeoutError):  # the job log does not return to an earlier attempt
-            await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
+            async with asyncio.timeout(POSTMORTEM_TIMEOUT):
+                await self._ranks.logs.flush()
         self._attempts.end_clear(attempt)
         self._report_cleared(attempt, leftovers)
 

@@ -12,7 +12,6 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.storage import retry
 
@@ -36,7 +35,8 @@ async def deputize(run_dir: str, host: str, standby_id: str) -> None:
             link.redial()
             link.send({"type": "ready", "host": host, "number": standby_id})
             with contextlib.suppress(TimeoutError):
-                return await wait_for(_wait_for_shutdown(link), READY_INTERVAL)
+                async with asyncio.timeout(READY_INTERVAL):
+                    return await _wait_for_shutdown(link)
         await failover.give_up()
     finally:
         watchers.cancel()

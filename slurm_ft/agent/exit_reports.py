@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import signal
 import time
@@ -16,7 +17,6 @@ from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import read_rank_failure
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.wire.protocol import RankDone, RankFailed
 
@@ -53,7 +53,8 @@ class ExitReports:
         message = ""
         traceback = ""
         with contextlib.suppress(TimeoutError):
-            message, traceback = await wait_for(self._read_failure(rank_exit.rank, logs), POSTMORTEM_TIMEOUT)
+            async with asyncio.timeout(POSTMORTEM_TIMEOUT):
+                message, traceback = await self._read_failure(rank_exit.rank, logs)
         return self.failure(rank_exit, first_rank, message, traceback)
 
     async def _read_failure(self, rank: int, logs: RankLogs) -> tuple[str, str]:

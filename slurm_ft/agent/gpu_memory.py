@@ -17,7 +17,6 @@ from pathlib import Path
 from slurm_ft.core.timeouts import GPU_RELEASE_TIMEOUT
 from slurm_ft.node import gpus
 from slurm_ft.util import procfs
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
 POLL_INTERVAL = 0.1
@@ -56,7 +55,8 @@ class GpuMemory:
         self._excess = {}
         may_stay = self._others_hold_some or not follows_ranks
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._poll(may_stay), GPU_RELEASE_TIMEOUT)
+            async with asyncio.timeout(GPU_RELEASE_TIMEOUT):
+                await self._poll(may_stay)
             return None
         self._expect_to_stay({bus_id: size for bus_id, size in self._excess.items() if size <= MAX_RESERVE})
         held = ", ".join(f"{size / (1 << 30):.1f} GiB of GPU {bus_id}" for bus_id, size in self._excess.items())

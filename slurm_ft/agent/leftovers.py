@@ -22,7 +22,6 @@ from slurm_ft.agent.shared_memory import SharedMemory
 from slurm_ft.agent.stale_locks import remove_lock
 from slurm_ft.run_folder.holdings import RankHoldings, read_holdings
 from slurm_ft.util import procfs
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.syscalls import ProcessHandle
 
@@ -185,7 +184,8 @@ class Cleaner:
         """Kills earlier attempts' processes, and removes their locks and shared memory. Returns a summary, or ''."""
         with contextlib.suppress(TimeoutError):
             work = self._proc.do(partial(sweep, self._id(attempt), self._memory, SWEEP_TIMEOUT))
-            result = await wait_for(work, 2 * SWEEP_TIMEOUT)
+            async with asyncio.timeout(2 * SWEEP_TIMEOUT):
+                result = await work
             released = await self.release(attempt)
             return "; ".join(part for part in (result.summary, released) if part)
         return f"the search for leftover processes timed out after {2 * SWEEP_TIMEOUT:.0f} s"
@@ -203,7 +203,8 @@ class Cleaner:
 
     async def _in_run_folder(self, work: Callable[[], list[str]]) -> str:
         with contextlib.suppress(TimeoutError, OSError):
-            return "; ".join(await wait_for(self._files.do(work), RELEASE_TIMEOUT))
+            async with asyncio.timeout(RELEASE_TIMEOUT):
+                return "; ".join(await self._files.do(work))
         return ""
 
     def _id(self, attempt: int) -> AttemptId:
@@ -211,7 +212,8 @@ class Cleaner:
 
     async def scan_shared_memory(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._proc.do(partial(self._memory.scan, self._pids())), SWEEP_TIMEOUT)
+            async with asyncio.timeout(SWEEP_TIMEOUT):
+                await self._proc.do(partial(self._memory.scan, self._pids()))
 
     async def watch(self) -> None:
         while True:

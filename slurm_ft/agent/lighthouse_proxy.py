@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 
 from slurm_ft.run_folder import linked_files
 from slurm_ft.util import lookup
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
@@ -89,7 +88,8 @@ class LighthouseProxy:
     async def _address(self) -> str:
         with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ADDRESS_READ_TIMEOUT:
-                self._last_address = await wait_for(self._files.do(self._read_address), ADDRESS_READ_TIMEOUT)
+                async with asyncio.timeout(ADDRESS_READ_TIMEOUT):
+                    self._last_address = await self._files.do(self._read_address)
         return self._last_address.strip()
 
     async def _connect(self, timeout: float = CONNECT_TIMEOUT) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -102,7 +102,7 @@ class LighthouseProxy:
         if (task := asyncio.current_task()) in self._tasks:
             self._tasks[task] = address
         target = urlsplit(address)
-        async with asyncio.timeout(timeout):  # wait_for would leak a connection that opens during a cancellation
+        async with asyncio.timeout(timeout):
             return await asyncio.open_connection(target.hostname, target.port)
 
     async def is_reachable(self, timeout: float = CONNECT_TIMEOUT) -> bool:

@@ -17,7 +17,6 @@ from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.train.runtime.flight_records import COLLECT_TIMEOUT
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
 from slurm_ft.util import procfs
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.wire.protocol import Positions
 from slurm_ft.wire.rank_packets import FlightRecords
@@ -92,9 +91,11 @@ class PositionReport:
         await asyncio.sleep(STACK_DUMP_WAIT)
 
         async def read_dumps() -> dict[int, str]:
-            await wait_for(ranks.logs.flush(), POSTMORTEM_TIMEOUT)
+            async with asyncio.timeout(POSTMORTEM_TIMEOUT):
+                await ranks.logs.flush()
             paths = {rank: log.path for rank, log in logs.items()}
-            return await wait_for(files.do(partial(stacks.read_dumps, paths)), POSTMORTEM_TIMEOUT)
+            async with asyncio.timeout(POSTMORTEM_TIMEOUT):
+                return await files.do(partial(stacks.read_dumps, paths))
 
         dumps: dict[int, str] = {}
         workers: list[tuple[int, str]] = []

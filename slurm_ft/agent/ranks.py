@@ -31,7 +31,6 @@ from slurm_ft.agent.spawned_task import SpawnedTask
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.learned import LearnedZygotes
 from slurm_ft.errors import EXIT_FAILED
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_json
 from slurm_ft.util.processes import has_signal_handler, open_log, signal_main_thread, signal_name
 
@@ -356,7 +355,8 @@ class Ranks:
             for rank in self._table.by_rank().values():
                 self._terminate(rank)
         try:
-            await wait_for(self._table.wait_until_empty(), grace)
+            async with asyncio.timeout(grace):
+                await self._table.wait_until_empty()
         except TimeoutError:
             if before_signal:
                 await before_signal()

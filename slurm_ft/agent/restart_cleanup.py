@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,6 @@ from pathlib import Path
 from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.run_folder.preserved import current_series
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
 
@@ -70,6 +70,7 @@ class RestartCleanup:
         """Links the program's checkpoints before it can delete them, which even its wrapper script may do."""
         try:
             link = self.files.do(lambda: current_series(self.run_dir, str(self.replica)).link())
-            await wait_for(link, self.preserve_timeout)
+            async with asyncio.timeout(self.preserve_timeout):
+                await link
         except OSError as error:  # including a timeout
             print(f"slurm-ft agent: cannot preserve the program's checkpoints: {error!r}", file=sys.stderr)

@@ -18,7 +18,6 @@ from slurm_ft.node.gpus import all_gpus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import expand
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.channel import AgentClient
@@ -50,7 +49,8 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
             client.send({"type": "ready", "host": host, "number": standby_id})
             last_sent = time.monotonic()
         try:
-            message = await wait_for(client.receive(), READY_INTERVAL)
+            async with asyncio.timeout(READY_INTERVAL):
+                message = await client.receive()
         except TimeoutError:
             continue
         if message is None:

@@ -233,7 +233,7 @@ class Controller:
             on_time_is_short=self.write_behind.hurry,
         )
         wake = self.recorder.wakeup.set
-        self._last_write = LastWrite(self.paths, spec, supervisor, self.write_behind, self.save_deadline, wake)
+        self._last_write = LastWrite(spec.policy, supervisor, self.write_behind, self.save_deadline, wake)
         supervisor.may_end = self._last_write.may_end  # it needs the supervisor itself
 
     def _create_recovery_helpers(self) -> None:

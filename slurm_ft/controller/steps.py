@@ -18,7 +18,6 @@ from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 
 ESCALATE_AFTER = 10.0
 """Seconds for a job step to exit before termination escalates: from the shutdown command to SIGTERM, then SIGKILL."""
@@ -153,5 +152,6 @@ class Steps:
 
 async def _wait_for_event(seconds: float, done: asyncio.Event) -> bool:
     with contextlib.suppress(TimeoutError):
-        await wait_for(done.wait(), seconds)
+        async with asyncio.timeout(seconds):
+            await done.wait()
     return done.is_set()

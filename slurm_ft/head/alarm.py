@@ -19,7 +19,6 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.errors import TryAgain
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_number
 from slurm_ft.util.io_thread import IOThread
 
@@ -95,5 +94,6 @@ class TimeLimitAlarm:
         if is_stalled:
             return None
         with contextlib.suppress(OSError):  # including TimeoutError
-            return await wait_for(self._files.do(operation), POLL_INTERVAL)
+            async with asyncio.timeout(POLL_INTERVAL):
+                return await self._files.do(operation)
         return None

@@ -16,7 +16,6 @@ from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv
 from slurm_ft.slurm.rate_limit import SRUN_RPCS, RpcBudget
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.own_python import own_python
 
 MAX_CONCURRENT_PAIRS = 64
@@ -86,7 +85,8 @@ class PairTester:
         deadline = loop.time() + self._timeout
         while len(results) < 2 * self._tasks:
             try:
-                line = await wait_for(client.stdout.readline(), deadline - loop.time())
+                async with asyncio.timeout(deadline - loop.time()):
+                    line = await client.stdout.readline()
             except TimeoutError:
                 return self._timed_out(finished, has_started)
             if not line:
@@ -154,7 +154,8 @@ async def end_step(client: asyncio.subprocess.Process, has_finished: bool) -> No
 
 async def _exits_in_time(client: asyncio.subprocess.Process) -> bool:
     try:
-        await wait_for(client.communicate(), EXIT_TIMEOUT)
+        async with asyncio.timeout(EXIT_TIMEOUT):
+            await client.communicate()
     except TimeoutError:
         return False
     return True

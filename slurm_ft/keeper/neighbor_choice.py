@@ -45,22 +45,37 @@ class NeighborChoice:
         self._lock = threading.Lock()
         self._cached: list[Neighbor] = []
         self._cache_expires = 0.0
+        self._expirations = 0  # a list that was read across one of them is not cached
 
     def ranked(self) -> list[Neighbor]:
         """Returns the neighbors in order of preference, including those that have failed."""
+        return rank_neighbors(self._neighbors(), self._switch, self.preferred)
+
+    def _neighbors(self) -> list[Neighbor]:
         now = time.monotonic()
-        if now >= self._cache_expires:
-            self._cached = self._registry.neighbors(self._host)
-            self._cache_expires = now + (NEIGHBORS_LIFETIME if self._cached else PROBE_INTERVAL)
-        return rank_neighbors(self._cached, self._switch, self.preferred)
+        with self._lock:
+            if now < self._cache_expires:
+                return self._cached
+            expirations = self._expirations
+        neighbors = self._registry.neighbors(self._host)  # without the lock, because the file system may hang
+        with self._lock:
+            if expirations == self._expirations:
+                self._cached = neighbors
+                self._cache_expires = now + (NEIGHBORS_LIFETIME if neighbors else PROBE_INTERVAL)
+        return neighbors
 
     def expire_now(self) -> None:
         """Makes the next `ranked` read the registry again."""
-        self._cache_expires = 0.0
+        self._expire_at(0.0)
 
     def expire_soon(self) -> None:
         """Makes `ranked` read the registry again after at most PROBE_INTERVAL."""
-        self._cache_expires = min(self._cache_expires, time.monotonic() + PROBE_INTERVAL)
+        self._expire_at(time.monotonic() + PROBE_INTERVAL)
+
+    def _expire_at(self, deadline: float) -> None:
+        with self._lock:
+            self._cache_expires = min(self._cache_expires, deadline)
+            self._expirations += 1
 
     def avoid(self, host: str, failure: str) -> None:
         """Records the failure of a node's keeper, and starts probing it."""

@@ -49,9 +49,7 @@ class HeldDescriptors:
     meta: dict[str, Any]
     descriptors: list[int]
     owner: Owner
-
-    def __post_init__(self) -> None:
-        self.bytes = sum(size_of(descriptor) for descriptor in self.descriptors)
+    bytes: int
 
     def __del__(self) -> None:
         close_all(self.descriptors)
@@ -123,18 +121,16 @@ class MemoryStore:
 
     def put(self, name: str, meta: dict[str, Any], descriptors: list[int], pid: int) -> None:
         """Stores an entry and takes over its descriptors. After KeeperRefused, the caller must close them."""
-        for descriptor in descriptors:
-            size_of(descriptor)
+        size = sum(size_of(descriptor) for descriptor in descriptors)
         with self._lock:
             self._check_owner(name, pid)
             if name not in self._entries and len(self._entries) >= MAX_ENTRIES:
                 raise KeeperRefused(f"the keeper already has its maximum of {MAX_ENTRIES} entries")
-            new = HeldDescriptors(meta, list(descriptors), Owner(pid))
+            owner = Owner(pid)
             used = sum(entry.bytes for key, entry in self._entries.items() if key != name)
-            if used + new.bytes > self._limit:
-                new.descriptors = []  # they remain the caller's, so `new` must not close them
-                raise KeeperRefused(f"cannot store {new.bytes} bytes: {used} are in use and the limit is {self._limit}")
-            self._entries[name] = new
+            if used + size > self._limit:
+                raise KeeperRefused(f"cannot store {size} bytes: {used} are in use and the limit is {self._limit}")
+            self._entries[name] = HeldDescriptors(meta, list(descriptors), owner, size)
 
     def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[HeldDescriptors, int]:
         """Returns an entry and its previous owner's PID. With `claim`, process `pid` becomes the owner.

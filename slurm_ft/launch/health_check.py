@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.util.aio import wait_for
 
 RETRY_INTERVAL = 1.0
 KILL_TIMEOUT = 1.0
@@ -88,13 +87,15 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: f
     except OSError as error:
         return f"the check cannot be started: {error.strerror}"
     try:
-        out, _ = await wait_for(process.communicate(), timeout)
+        async with asyncio.timeout(timeout):
+            out, _ = await process.communicate()
     finally:
         # Kill the check's leftover children too, even if this task is cancelled.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # a process stuck on a dead file system cannot be reaped
-            await wait_for(process.communicate(), KILL_TIMEOUT)
+            async with asyncio.timeout(KILL_TIMEOUT):
+                await process.communicate()
     return failure_reason(out.decode("utf-8", errors="replace"), process.returncode or 0)
 
 

@@ -29,7 +29,7 @@ from slurm_ft.run_folder.postmortem import ecc_error
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import pause, sigterm
-from slurm_ft.util import aio, procfs
+from slurm_ft.util import procfs
 from slurm_ft.util.processes import die_with_parent
 
 if TYPE_CHECKING:
@@ -166,7 +166,8 @@ async def fail(address: str, what: str, traceback: str) -> None:
         # Monarch says only that an actor has aborted. The cause is in the output, which it shares with this rank.
         log = RunPaths(os.environ[env.RUN]).rank_log(int(os.environ[env.REPLICA]), int(os.environ[env.ATTEMPT]), 0)
         with contextlib.suppress(TimeoutError):
-            ecc_line = await aio.wait_for(asyncio.to_thread(ecc_error, log), LOG_READ_TIMEOUT)
+            async with asyncio.timeout(LOG_READ_TIMEOUT):
+                ecc_line = await asyncio.to_thread(ecc_error, log)
             if ecc_line:
                 traceback = ecc_line
         error: CallError = {"rank": 0, "what": what, "traceback": traceback}

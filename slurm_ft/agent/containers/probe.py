@@ -13,7 +13,6 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 
 PROBE_TIMEOUT = 20.0
 """Seconds to wait for the test container. Must be less than the startup timeout of a local run
@@ -41,7 +40,8 @@ async def probe_container(container: Container, python: str) -> None:
 
     process = ContainerProcess(container, python, None, on_ready, on_error)
     try:
-        reason = await wait_for(result, PROBE_TIMEOUT)
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            reason = await result
     except TimeoutError:
         return
     finally:

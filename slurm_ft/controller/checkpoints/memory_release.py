@@ -29,7 +29,6 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
 
@@ -72,7 +71,8 @@ class MemoryRelease:
         """Returns the data of the event, which is empty if the keepers had no part in the kill."""
         background = self.background
         background.forget_failed_writes()
-        found = await wait_for(background.start_writes(), write_patience(self.policy))
+        async with asyncio.timeout(write_patience(self.policy)):
+            found = await background.start_writes()
         if found is None:
             raise OSError("the file system is unavailable")
         holdings = found.holdings
@@ -123,7 +123,8 @@ class MemoryRelease:
         return time.monotonic() - write.active_at > write_patience(self.policy)
 
     async def _do(self, operation: Callable[[], T]) -> T:
-        return await wait_for(self.background.thread.do(operation), write_patience(self.policy))
+        async with asyncio.timeout(write_patience(self.policy)):
+            return await self.background.thread.do(operation)
 
 
 def _precedes_failure(manifest: Manifest, replica: Replica) -> bool:

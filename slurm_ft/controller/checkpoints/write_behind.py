@@ -12,6 +12,7 @@ import asyncio
 import dataclasses
 import functools
 import math
+import os
 import time
 from collections.abc import Callable
 
@@ -24,7 +25,7 @@ from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN
-from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.run_folder.jit_files import MANIFEST, Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.io_thread import IOThread
 
@@ -39,8 +40,7 @@ RETRY_INTERVAL = 60.0
 class WriteBehind:
     """Asks the keepers what they hold whenever that may have changed, and has them write what storage lacks.
 
-    Attributes:
-        list_stored: Returns the checkpoints that are complete in storage. It blocks.
+    `list_stored` returns the checkpoints that are complete in storage. It blocks.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class WriteBehind:
         self._agents = agents
         self._keepers = keepers
         self.remote = reach_keepers(paths, policy)
-        self.list_stored = list_stored
+        self._list_stored = list_stored
         self.states = StoredStates(supervisor)
         self.writes = KeeperWrites(supervisor, keepers, self.remote, self.states)
         self._urgency = Urgency()
@@ -149,7 +149,7 @@ class WriteBehind:
     async def start_writes(self) -> Survey | None:
         """Starts to write what only the keepers have. Returns None if storage cannot even be listed."""
         if self.states.has_held:
-            self.states.confirm_held(await self.thread.do(self.list_stored))
+            self.states.confirm_held(await self.thread.do(self._list_stored))
         situation = self._situation()
         try:
             found = await self.thread.do(functools.partial(survey, self.remote, situation))
@@ -159,3 +159,25 @@ class WriteBehind:
         for manifest in found.unstored:
             self.writes.start(manifest, found, situation.hosts, self._urgency)
         return found
+
+    def writes_for(self, found: Survey) -> list[Write]:
+        """Returns the latest write of each training whose state storage lacked in a survey of `start_writes`."""
+        return [self.writes.latest[manifest.training] for manifest in found.unstored]
+
+    async def compare_log_with_storage(self) -> list[Manifest]:
+        """Returns the snapshots for a stop that the ranks have stored themselves. Retracts what storage lacks."""
+        if self.states.claims():
+            writes = list(self.writes.latest.values())
+            self.states.retract_missing(await self.thread.do(functools.partial(self._list_with_written, writes)))
+        if not self.states.paused_at_stop:
+            return []
+        replicas = self._supervisor.state.replicas
+        return self.states.adopt_written_by_ranks(await self.thread.do(self._list_stored), replicas)
+
+    def _list_with_written(self, writes: list[Write]) -> list[Manifest]:
+        """Returns the checkpoints in storage, including those of `writes`. Blocks.
+
+        This node may not see the pieces that keepers have just written, but it sees its own manifest.
+        """
+        written = [each for each in writes if each.place and os.path.exists(each.place / each.manifest.name / MANIFEST)]
+        return [*self._list_stored(), *(write.manifest for write in written)]

@@ -15,7 +15,6 @@ from slurm_ft.core.state import RunState
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
 PREFIX = "slurm-ft: "
@@ -77,7 +76,8 @@ class JobComment:
         """Writes the final comment, which stays in Slurm's accounting."""
         if self._thread is not None:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._thread.do(lambda: self._update(text, True)), FINAL_TIMEOUT)
+                async with asyncio.timeout(FINAL_TIMEOUT):
+                    await self._thread.do(lambda: self._update(text, True))
 
     def _update(self, text: str, new: bool) -> None:
         """Refreshes `ends`. Writes `text` over an earlier summary or, if there is a `new` incident, into an empty

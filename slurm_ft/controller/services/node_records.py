@@ -11,7 +11,6 @@ from slurm_ft import optional
 from slurm_ft.core.spec import HostSpec
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util import aio
 from slurm_ft.util.own_python import own_python
 
 WRITER = "slurm_ft.node_records.writer"
@@ -70,7 +69,8 @@ class NodeRecords:
             return
         process.stdin.close()
         try:
-            await aio.wait_for(process.wait(), FINAL_WRITE_TIMEOUT)
+            async with asyncio.timeout(FINAL_WRITE_TIMEOUT):
+                await process.wait()
         except TimeoutError:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

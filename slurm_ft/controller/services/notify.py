@@ -25,7 +25,6 @@ from slurm_ft.core.state import RunState, State
 from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
 from slurm_ft.launch.process import describe_exit
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 
 log = logging.getLogger("slurm_ft.controller")
 
@@ -156,7 +155,8 @@ class Notifier:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 with contextlib.suppress(TimeoutError):  # a process stuck in file system I/O may never exit
-                    await wait_for(process.wait(), KILL_TIMEOUT)
+                    async with asyncio.timeout(KILL_TIMEOUT):
+                        await process.wait()
         if code == 0:
             return ""
         return f"{describe_exit(code)}: {output}" if output else describe_exit(code)

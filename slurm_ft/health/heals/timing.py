@@ -30,7 +30,6 @@ from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import step_environment
 from slurm_ft.node.rank_command import BOOTSTRAP
 from slurm_ft.util import secrets
-from slurm_ft.util.aio import wait_for
 
 START_TIMEOUT = 120.0
 """Seconds. The first import of torch from a shared file system is slow."""
@@ -149,7 +148,8 @@ class Timer:
     async def _start(self) -> list[dict[str, Any]]:
         await self._step.start()
         try:
-            ranks = await wait_for(self._step.call("describe"), START_TIMEOUT)
+            async with asyncio.timeout(START_TIMEOUT):
+                ranks = await self._step.call("describe")
         except TimeoutError:
             raise _StepFailed(f"the ranks did not start within {START_TIMEOUT:g} s") from None
         self._max_bytes = max(min(rank["limit"] for rank in ranks), MIN_BYTES)
@@ -159,7 +159,8 @@ class Timer:
         try:
             if not self._step.is_running:
                 await self._start()
-            timing.rates = await wait_for(self._measure(timing, working_cards), self._timeout)
+            async with asyncio.timeout(self._timeout):
+                timing.rates = await self._measure(timing, working_cards)
         except (_StepFailed, TimeoutError) as error:
             timing.problem = str(error) or f"no result within {self._timeout:g} s"
             await self._step.end(has_finished=False)  # the next setting gets new ranks

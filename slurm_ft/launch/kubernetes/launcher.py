@@ -41,7 +41,6 @@ from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_unschedulable, node_of, pending_reason
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.own_python import own_python
 
@@ -270,7 +269,8 @@ class KubernetesStep(CoupledStep):
     async def _pause(self, seconds: float | None) -> None:
         """Sleeps for `seconds`, or until a pod changes or the job step is killed."""
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._changed.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
         self._changed.clear()
 
     def _report(self, message: str | None) -> None:

@@ -49,7 +49,6 @@ from slurm_ft.launch.slurm.srun_command import (
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.rate_limit import SCANCEL_RPCS, SQUEUE_RPCS, SRUN_RPCS, RpcBudget
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
 log = logging.getLogger("slurm_ft.controller")
@@ -263,7 +262,8 @@ class SrunStep(CoupledStep):
         """Returns srun's output, or ''. It is read in a thread, because the run folder's file system may hang."""
         read = partial(self.request.log.read_text, encoding="utf-8", errors="replace")
         with contextlib.suppress(OSError), contextlib.closing(IOThread("srun log")) as reader:  # and TimeoutError
-            return await wait_for(reader.do(read), LOG_READ_TIMEOUT)
+            async with asyncio.timeout(LOG_READ_TIMEOUT):
+                return await reader.do(read)
         return ""
 
     async def _result_of_client(self, code: int) -> Ended:
@@ -280,7 +280,8 @@ class SrunStep(CoupledStep):
         while not self._ending.is_set():
             delay = next(delays, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._ending.wait(), delay)
+                async with asyncio.timeout(delay):
+                    await self._ending.wait()
             ids = await self._listing.ids(self.request.name, max_age=max(0.5, delay - 1.0))
             if ids == []:  # None means that Slurm is unreachable
                 return Ended(None, f"Slurm no longer lists the job step, whose srun {client_exit}")

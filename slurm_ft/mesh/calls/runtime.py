@@ -28,7 +28,7 @@ from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.lifetime.tether import Tether
 from slurm_ft.mesh.values import log
-from slurm_ft.util.aio import Tasks, wait_for
+from slurm_ft.util.aio import Tasks
 
 R = TypeVar("R")
 HANDLER_TIMEOUT = 60.0
@@ -189,7 +189,8 @@ async def run_handler(handler: Handler, failure: MeshFailure) -> object:
 
     threading.Thread(target=run, name="slurm-ft-handler", daemon=True).start()
     try:
-        return await wait_for(asyncio.shield(asyncio.wrap_future(future)), HANDLER_TIMEOUT)
+        async with asyncio.timeout(HANDLER_TIMEOUT):
+            return await asyncio.shield(asyncio.wrap_future(future))
     except TimeoutError:
         log.error("a failure handler did not return within %g s", HANDLER_TIMEOUT)
         return None

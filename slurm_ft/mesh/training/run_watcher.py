@@ -17,7 +17,6 @@ from slurm_ft.mesh.training.replica_tracker import ReplicaTracker
 from slurm_ft.mesh.training.training_run import TrainingRun
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import Follower
-from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
 MIN_POLL_INTERVAL = 0.02
@@ -99,7 +98,8 @@ class RunWatcher:
         """Waits until there is a reason to read the run folder. Returns False if the timeout expires first."""
         has_news = False
         with contextlib.suppress(TimeoutError):
-            await wait_for(self._news.wait(), timeout)
+            async with asyncio.timeout(timeout):
+                await self._news.wait()
             has_news = True
         self._news.clear()
         return has_news

@@ -99,7 +99,7 @@ def test_new_controller_knows_the_step_of_the_snapshot(loop, monkeypatch):
     known = {}  # by the controller's PID
 
     def may_end(last_write, code):
-        known[os.getpid()] = dict(last_write._background.states.paused_at_stop)
+        known[os.getpid()] = dict(last_write.background.states.paused_at_stop)
         return len(known) > 1
 
     monkeypatch.setattr(LastWrite, "may_end", may_end)

@@ -1,8 +1,10 @@
 """The wait for GPU memory before a restart, against a fake sysfs tree and a fake nvidia-smi."""
 
 import asyncio
+import contextlib
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +13,6 @@ from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.node import gpus
-from slurm_ft.util.aio import wait_for
 from tests.support.waiting import until
 from tests.support.world import World
 from tests.unit.node.fake_sysfs import GIB, put
@@ -96,15 +97,20 @@ def test_memory_that_stays_delays_only_the_first_wait(node, monkeypatch, keeper)
 def time_out(node, memory, usage):
     """Returns the warning of a wait whose timeout starts after the first sample, and ends before the second."""
 
-    async def wait_after_a_sample(poll, timeout):
-        polling = asyncio.ensure_future(poll)
+    async def start_after_a_sample(timeout, seconds):
         await until(lambda: memory._excess)
-        await wait_for(polling, timeout)
+        timeout.reschedule(asyncio.get_running_loop().time() + seconds)
+
+    @contextlib.asynccontextmanager
+    async def late_timeout(seconds):
+        async with asyncio.timeout(None) as timeout, asyncio.TaskGroup() as tasks:
+            tasks.create_task(start_after_a_sample(timeout, seconds))
+            yield
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gpu_memory, "GPU_RELEASE_TIMEOUT", 0.5)
         patch.setattr(gpu_memory, "POLL_INTERVAL", 3600)
-        patch.setattr(gpu_memory, "wait_for", wait_after_a_sample)
+        patch.setattr(gpu_memory, "asyncio", SimpleNamespace(timeout=late_timeout, sleep=asyncio.sleep))
         warning, _ = node.wait(memory, usage)
     return warning
 

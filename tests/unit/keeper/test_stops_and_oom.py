@@ -43,8 +43,9 @@ def controller_of(cluster, replica, stop=""):
     state = RunState((replica,), stop=stop)
     supervisor = SimpleNamespace(state=state, record=record, note=lambda text: record(Kind.NOTE, text=text))
     keepers = SimpleNamespace(are_running=True, has_exited=False, copies=1, usable_hosts=lambda state: NAMES)
-    peers = SimpleNamespace(jit_states=lambda replica: set())
-    return WriteBehind(cluster.paths, Policy(), supervisor, peers, keepers, list), supervisor, keepers, events
+    agents = SimpleNamespace(jit_states=lambda replica: set())
+    list_stored = partial(stored_checkpoints, cluster.paths, RunSpec("r", ReplicaSpec(("true",))))
+    return WriteBehind(cluster.paths, Policy(), supervisor, agents, keepers, list_stored), supervisor, keepers, events
 
 
 def stop(cluster, paused_at):
@@ -55,8 +56,7 @@ def stop(cluster, paused_at):
         background.observe(Event(0.0, Kind.SAVE_PAUSED, number, {"step": step}))
     stopper = SimpleNamespace(hurried=False, effects=SimpleNamespace(cancelled=False))
     deadline = SimpleNamespace(stopper=stopper, endangers_requeue=lambda: False)
-    spec = RunSpec("r", ReplicaSpec(("true",)))
-    last = LastWrite(cluster.paths, spec, supervisor, background, deadline, lambda: None)
+    last = LastWrite(Policy(), supervisor, background, deadline, lambda: None)
     assert not last.may_end(143)
     asyncio.run(last.run())
     return [event.data for event in events if event.kind is Kind.JIT_ENDED]
@@ -196,7 +196,7 @@ def stopped_run(cluster, before_end):
     assert ("saved" in describe_jit(world.recorded[-1].data)) != keepers.are_running
     stopper = SimpleNamespace(hurried=False, effects=SimpleNamespace(cancelled=False))
     deadline = SimpleNamespace(stopper=stopper, endangers_requeue=lambda: False)
-    last = LastWrite(cluster.paths, spec, supervisor, background, deadline, lambda: None)
+    last = LastWrite(spec.policy, supervisor, background, deadline, lambda: None)
     assert not last.may_end(143)
     asyncio.run(last.run())
     return Ledger(world.recorded)

@@ -342,8 +342,7 @@ def end_run(cluster, outage_timeout, on_note):
 
     async def main():
         background = WriteBehind(cluster.paths, policy, supervisor, None, keepers, list)
-        spec = RunSpec("r", ReplicaSpec(("true",)), policy=policy)
-        last = LastWrite(cluster.paths, spec, supervisor, background, deadline, lambda: None)
+        last = LastWrite(policy, supervisor, background, deadline, lambda: None)
         assert last.may_end(0) and not last.may_end(1)
         await last.run()
         assert last.may_end(1)

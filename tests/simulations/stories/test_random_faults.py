@@ -6,17 +6,19 @@ from functools import partial
 
 import pytest
 
+from slurm_ft.core.events import Kind
 from tests.simulations.virtual.cluster import HEAD, training
 
 FAULTS = ("rank", "agent", "controller", "pause head", "cut", "cut head", "kill node", "kill head node", "slurmctld")
+BURST_FAULTS = ("rank", "rank", "agent", "hang", "cut", "kill node", "controller", "disk", "slurmctld")
 LONGEST_FAULT = 40.0
 
 
-def inject(cluster, fault):
-    """Injects a fault that the run can survive, and schedules its end."""
+def inject(cluster, fault, hosts):
+    """Injects a fault that the run can survive, on the head or one of these nodes, and schedules its end."""
     rng = cluster.rng
     later = partial(cluster.kernel.after, rng.uniform(1.0, LONGEST_FAULT))
-    host = cluster.heads()[-1] if "head" in fault else rng.choice(cluster.hosts)
+    host = cluster.heads()[-1] if "head" in fault else rng.choice(hosts)
     if fault in ("rank", "agent"):
         cluster.signal(signal.SIGKILL, fault, host=host)
     elif fault == "controller":
@@ -24,6 +26,12 @@ def inject(cluster, fault):
     elif fault == "pause head":
         cluster.signal(signal.SIGSTOP, *HEAD, host=host)
         later(partial(cluster.signal, signal.SIGCONT, *HEAD, host=host))
+    elif fault == "hang":  # of all ranks, because virtual ones do not wait for each other
+        for each in hosts:
+            cluster.signal(signal.SIGSTOP, "rank", host=each)
+    elif fault == "disk":
+        cluster.fill_disk(rng.uniform(5.0, LONGEST_FAULT))
+        later(partial(cluster.signal, signal.SIGKILL, "controller"))
     elif fault == "slurmctld":
         cluster.stop_slurmctld()
         later(cluster.start_slurmctld)
@@ -40,10 +48,27 @@ def inject(cluster, fault):
 def test_run_survives_random_faults(seed, replicas, hosts, spares):
     with training(seed, replicas, hosts, spares) as cluster:
         for fault in cluster.rng.sample(FAULTS, 6):
-            inject(cluster, fault)
+            inject(cluster, fault, cluster.hosts)
             cluster.wait(cluster.rng.choice([0.1, 3.0, 15.0]) * cluster.rng.random())
         cluster.wait(cluster.rng.uniform(0.0, LONGEST_FAULT))
         assert cluster.finish(within=400.0) == 0
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_burst_of_faults_restarts_only_its_replica(seed):
+    hosts = 1 + seed % 2
+    with training(seed, 2, hosts, spares=seed % 3, hang_after=20.0) as cluster:
+        bystanders = cluster.ranks(0)
+        victims = [rank.host for rank in cluster.ranks(1)]
+        pace = cluster.rng.choice([0.0, 1.0, 10.0])
+        for fault in cluster.rng.choices(BURST_FAULTS, k=3):
+            inject(cluster, fault, victims)
+            cluster.wait(pace * cluster.rng.random())
+        cluster.wait(LONGEST_FAULT)
+        calm = cluster.now
+        cluster.until(lambda: any(commit.t > calm for commit in cluster.events(Kind.COMMIT, 1)), within=200.0)
+        assert cluster.ranks(0) == bystanders
+        assert cluster.finish() == 0
 
 
 def test_seed_determines_the_whole_story():

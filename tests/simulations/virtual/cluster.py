@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
+from slurm_ft.control import commands as control
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.relaunch import Origin
@@ -19,6 +20,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.event_log import log_size, read
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 from slurm_ft.util.own_python import own_python
 from tests.simulations.virtual import invariants, programs
 from tests.simulations.virtual.edges import replacing, virtual_edges
@@ -137,6 +139,12 @@ class Cluster:
 
     def was_just_isolated(self, host: str) -> bool:
         return host in self.network.cut or self.kernel.now - self._healed_at.get(host, -math.inf) < HEAL_SECONDS
+
+    def fill_disk(self, seconds: float) -> None:
+        """Keeps the controller from writing the event log, once it has read this request."""
+        self.kernel.trace(f"FAULT: the disk is full for {seconds:.0f} s")
+        request = control.injection_request(None, 0, "disk-full", seconds=seconds)
+        write_json(control.request_path(self.paths, request), request)
 
     def stop_slurmctld(self) -> None:
         self.kernel.trace("FAULT: slurmctld stops")

@@ -90,10 +90,13 @@ def _check_commits(cluster: Cluster) -> None:
     logged = Counter((e.replica, e.data["attempt"], e.data["step"]) for e in cluster.events(Kind.COMMIT))
     done = {(event.replica, event.data["attempt"]) for event in cluster.events(Kind.RANK_DONE, rank=0)}
     happened = Counter()
+    finished = Counter()  # a job step that was never logged can share its attempt with the next one
     for pid, steps in cluster.training.commits.items():
         rank = cluster.kernel.processes[pid]
         if rank.environ["RANK"] == "0":
-            happened.update((replica_of(rank), attempt_of(rank), step) for step in steps)
+            commits = [(replica_of(rank), attempt_of(rank), step) for step in steps]
+            happened.update(commits)
+            finished.update(commits if rank.code == 0 else ())
     assert not logged - happened, f"duplicate or spurious commits: {list(logged - happened)}"
-    missing = [commit for commit in happened - logged if commit[:2] in done]
+    missing = [commit for commit in finished - logged if commit[:2] in done]
     assert not missing, f"commits are not in the log: {missing}"

@@ -83,7 +83,7 @@ def test_a_request_is_answered_once_through_a_rank_that_lives():
     job = Job(dead=[0])
     job.request(0, 1, 2)
     job.train(7, 8)
-    assert job.calls == [(1, "finish", "/step-7", ""), (2, "leave_to_others")]
+    assert job.calls == [(1, "finish_checkpoint", "/step-7", ""), (2, "leave_checkpoint_to_others")]
     assert job.checkpoints.newest.step == 7
 
 
@@ -91,14 +91,14 @@ def test_the_rank_that_was_asked_answers():
     job = Job()
     job.request(2)
     job.train(7)
-    assert job.calls == [(2, "begin"), (2, "finish", "/step-7", "")]
+    assert job.calls == [(2, "begin_checkpoint"), (2, "finish_checkpoint", "/step-7", "")]
 
 
 def test_a_failed_checkpoint_is_reported_and_raises_only_in_save():
     job = Job("1")
     job.error = OSError("full")
     job.train(1)
-    assert job.calls[-1] == (0, "finish", "", "OSError: full")
+    assert job.calls[-1] == (0, "finish_checkpoint", "", "OSError: full")
     with pytest.raises(OSError, match="full"):
         job.checkpoints.save(1)
     assert job.checkpoints.newest is None

@@ -7,8 +7,7 @@ The agent and its parts run in one thread, so they need no locks, but any `await
 earlier one. Whatever may block on the run folder goes to an `IOThread`: a hung file system must not stop heartbeats.
 
 Start reading at `run` and `_handle_command`. controller_link.py has the connection to the controller. attempt_start.py
-starts the ranks, attempt.py handles what they report, and restart_cleanup.py prepares the node for the next attempt.
-attempt_sequence.py keeps the starts and stops in order.
+starts the ranks, attempt.py handles what they report, and leftovers.py prepares the node for the next attempt.
 """
 
 from __future__ import annotations
@@ -25,25 +24,22 @@ from typing import cast
 
 from slurm_ft import env
 from slurm_ft.agent import health_check
-from slurm_ft.agent.attempt import Attempt
-from slurm_ft.agent.attempt_sequence import AttemptSequence
-from slurm_ft.agent.attempt_start import AttemptStart, NodeParts, hang_timeout
+from slurm_ft.agent.attempt import Attempt, ExitReports
+from slurm_ft.agent.attempt_start import AttemptSequence, AttemptStart, NodeParts, hang_timeout
 from slurm_ft.agent.controller_link import ControllerLink
-from slurm_ft.agent.exit_reports import POSTMORTEM_TIMEOUT, ExitReports
 from slurm_ft.agent.failover import HeadFailover
-from slurm_ft.agent.fencing import fence_when_cut_off
 from slurm_ft.agent.gpu_memory import GpuMemory
+from slurm_ft.agent.heartbeat_reports import LayoutReports
 from slurm_ft.agent.injection import inject_fault
 from slurm_ft.agent.keeper_requests import KeeperRequests
-from slurm_ft.agent.layout_reports import LayoutReports
-from slurm_ft.agent.leftovers import Cleaner
-from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
+from slurm_ft.agent.leftovers import Cleaner, RestartCleanup
+from slurm_ft.agent.lighthouse_proxy import LighthouseProxy, fence_when_cut_off
 from slurm_ft.agent.mesh_relay import run_relay
 from slurm_ft.agent.network import free_port
 from slurm_ft.agent.planner import Planner
+from slurm_ft.agent.rank_logs import POSTMORTEM_TIMEOUT
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
-from slurm_ft.agent.restart_cleanup import RestartCleanup
 from slurm_ft.agent.sigterm import RankSigterms, SigtermHold
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec

@@ -3,25 +3,23 @@
 Once an attempt is in steady state, routine reports are held until the next heartbeat. A node's message rate then
 depends neither on its number of ranks nor on the step time.
 
-This module routes the packets, and decides when reports are held. rank_state.py has what is known of each rank.
-progress_reports.py, commit_reports.py and rank_activity.py turn that into messages.
+rank_state.py has what is known of each rank.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import cast
 
-from slurm_ft.agent.commit_reports import Batch, CommitReports
-from slurm_ft.agent.progress_reports import ProgressReports
-from slurm_ft.agent.rank_activity import NodeActivity
-from slurm_ft.agent.rank_state import RankState
-from slurm_ft.core.commits import UNBATCHED_COMMITS
+from slurm_ft.agent.rank_state import NodeActivity, RankState
+from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
 from slurm_ft.core.phases import CHECKPOINT, EVAL, STEPLESS_PHASES, TRAIN, is_announcement
+from slurm_ft.core.vote_errors import specificity
 from slurm_ft.util.statistics import median
 from slurm_ft.util.truncation import truncate
 from slurm_ft.wire.protocol import (
+    Commit,
     Packet,
     Phase,
     Progress,
@@ -36,6 +34,9 @@ Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
 """Approximate number of heartbeats between two reports of weight checksums."""
 MAX_PHASE_LENGTH = 100
+
+Batch = Callable[[Commits, int, int], None]
+"""Queues commits for a batched report, given the attempt and its number of votes so far."""
 
 
 class ReportAggregator:
@@ -58,8 +59,8 @@ class ReportAggregator:
         self.first_rank = first_rank
         self.activity = NodeActivity()
         self._ranks: dict[int, RankState] = {}
-        self._progress = ProgressReports(attempt, self._ranks, send)
-        self._commits = CommitReports(attempt, send, batch)
+        self._progress = _ProgressReports(attempt, self._ranks, send)
+        self._commits = _CommitReports(attempt, send, batch)
         self._phase: str | None = None  # of the whole node
         self._quorum_id: int | None = None  # the latest, for the heartbeat; a batch names it only after its first vote
         self._warned: set[str] = set()
@@ -316,3 +317,176 @@ def _next_power_of_two(number: int) -> int:
 
 def _select(packet: Packet, *names: str) -> Packet:
     return {name: packet.get(name) for name in names}
+
+
+# --- Progress ---------------------------------------------------------------------------------------------------------
+
+
+class _ProgressReports:
+    """Sends the progress of the rank that has got furthest. `now` is monotonic time.
+
+    Attributes:
+        samples: How many messages `flush` has sent.
+    """
+
+    def __init__(self, attempt: int, ranks: Mapping[int, RankState], send: Callable[[Progress], None]) -> None:
+        self._attempt = attempt
+        self._ranks = ranks
+        self._send = send
+        self._total_steps: int | None = None
+        self._total_is_unsent = False
+        self._is_in_commits = False  # whether a batched commit has carried the progress since the last flush
+        self.samples = 0
+
+    def set_total_steps(self, total_steps: int) -> None:
+        if total_steps != self._total_steps:
+            self._total_steps = total_steps
+            self._total_is_unsent = True
+
+    def note_batched_commit(self) -> None:
+        """Notes that a commit has carried the progress, so that the next flush need not."""
+        self._is_in_commits = True
+
+    def flush(self, now: float, last: bool) -> None:
+        """Sends the progress that is new. With `last`, it does so even if a commit has carried it."""
+        pending = {rank: state for rank, state in self._ranks.items() if not state.reported}
+        commits_suffice = self._is_in_commits and not self._total_is_unsent and not last
+        if pending and not commits_suffice:
+            self.samples += 1
+            self._total_is_unsent = False
+            self._send_newest(pending, now)
+            for state in pending.values():
+                state.reported = True
+        self._is_in_commits = False
+
+    def resend(self, now: float) -> None:
+        known = {rank: state for rank, state in self._ranks.items() if state.step is not None}
+        if known:
+            self._send_newest(known, now)
+
+    def loss_source(self, first: RankState) -> RankState:
+        """Returns `first`, or else any other rank with a loss: only the last pipeline stage knows it."""
+        for state in (first, *self._ranks.values()):
+            if state.loss is not None:
+                return state
+        return first
+
+    def _tokens(self, first: RankState) -> int | None:
+        """Returns the token count of `first`, or else of any other rank that has reported one."""
+        for state in (first, *self._ranks.values()):
+            if state.tokens is not None:
+                return state.tokens
+        return None
+
+    def _send_newest(self, states: dict[int, RankState], now: float) -> None:
+        """Sends the progress of the rank that has got furthest."""
+        newest = max(states, key=lambda rank: (states[rank].step, states[rank].at))
+        self._send(self._sample(newest, states[newest], now))
+
+    def _sample(self, rank: int, state: RankState, now: float) -> Progress:
+        source = self.loss_source(state)
+        sample: Progress = {
+            "type": "progress",
+            "attempt": self._attempt,
+            "rank": rank,
+            "age": now - state.at,
+            "step": state.step,
+            "loss": source.loss,
+            "tokens": self._tokens(state),
+        }
+        if source.loss_step is not None and source.loss_step != state.step:
+            sample["loss_step"] = source.loss_step
+        if self._total_steps is not None:
+            sample["total_steps"] = self._total_steps
+        if state.first_step is not None:
+            sample["first_step"] = state.first_step
+        if state.stride is not None:
+            sample["stride"] = state.stride
+        return sample
+
+
+# --- Commit votes -----------------------------------------------------------------------------------------------------
+
+
+class _CommitReports:
+    """Sends the votes of one attempt, each on its own or in a batch.
+
+    A report includes the rank's latest progress and the number of training steps that it covers (`lost`). Those steps
+    are lost if the vote fails, unless the next vote retries the same work (`again`).
+
+    Attributes:
+        votes: The number of votes of the rank that has voted most often.
+        first_vote_at: The monotonic time of the first vote, and 0 before it.
+    """
+
+    def __init__(self, attempt: int, send: Callable[[Report], None], batch: Batch) -> None:
+        self._attempt = attempt
+        self._send = send
+        self._batch = batch
+        self._error: TorchftError | None = None
+        self.votes = 0
+        self.first_vote_at = 0.0
+
+    def count_vote(self, state: RankState, now: float) -> None:
+        """Updates the totals after a rank has voted."""
+        self.votes = max(self.votes, state.votes)
+        if not self.first_vote_at:
+            self.first_vote_at = now
+
+    def send_vote(self, state: RankState, packet: Packet, origin: RankOrigin, is_retry: bool) -> None:
+        vote: Commit = {
+            "type": "commit",
+            "attempt": self._attempt,
+            "rank": origin["rank"],
+            "age": origin["age"],
+            "step": packet.get("step"),
+            "committed": packet.get("committed"),
+            "quorum_id": packet.get("quorum_id"),
+            "train_step": state.step,
+            "loss": state.loss,
+            "tokens": state.tokens,
+            "lost": state.steps_voted_on,
+        }
+        if state.loss_step is not None and state.loss_step != state.step:
+            vote["loss_step"] = state.loss_step
+        if is_retry:
+            vote["again"] = True
+        self._send(vote)
+
+    def batch_vote(self, state: RankState, packet: Packet, at: float, loss_source: RankState) -> None:
+        """Adds a vote at the monotonic time `at` to the batch. A failed vote carries the error that is held."""
+        committed = packet.get("committed") is True
+        error = ""
+        if not committed and self._error is not None:
+            error = str(self._error["error"])
+        if error:
+            self._error = None
+        last_loss = None
+        if loss_source.loss is not None and loss_source.loss_step is not None:
+            last_loss = loss_source.loss_step, loss_source.loss
+        commit = Commits(
+            first=packet["step"],
+            last=packet["step"],
+            began=at,
+            ended=at,
+            quorum_id=packet.get("quorum_id"),
+            committed=committed,
+            train=None if state.step is None else (state.step, state.step),
+            lost=state.steps_voted_on,
+            loss=loss_source.loss,
+            last_loss=last_loss,
+            tokens=state.tokens,
+            error=error,
+        )
+        self._batch(commit, self._attempt, state.votes)
+
+    def hold_error(self, error: TorchftError) -> None:
+        """Keeps the most specific error for the next failed vote or flush."""
+        if self._error is None or specificity(str(error["error"])) > specificity(str(self._error["error"])):
+            self._error = error
+
+    def flush_error(self) -> None:
+        if self._error is not None:
+            error = self._error
+            self._error = None
+            self._send(error)

@@ -1,36 +1,55 @@
-"""What an agent knows about one attempt: one start of the replica's ranks, until they have all exited."""
+"""Turns the packets and exits of a node's ranks into reports, for one attempt: one start of the replica's ranks.
+
+Two failures show in no exit code. A training may die behind a wrapper which exits with code 0, as in
+`python train.py; echo done`. And the worker loop of a Monarch job, or the rank that runs it, may freeze
+(monarch/rank.py).
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
+import signal
 import time
-from collections.abc import Callable
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import cast
 
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.agent.controller_link import ControllerLink
-from slurm_ft.agent.exit_reports import ExitReports
-from slurm_ft.agent.finishing import FinishWatch
+from slurm_ft.agent.heartbeat_reports import ProtectionReports
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.positions import PositionReport
-from slurm_ft.agent.protection_reports import ProtectionReports
+from slurm_ft.agent.rank_logs import POSTMORTEM_TIMEOUT, RankLogs
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
-from slurm_ft.agent.slow_start import StartupWatch
-from slurm_ft.agent.worker_loop import WorkerLoopWatch
-from slurm_ft.agent.wrapped_trainings import WrappedPrograms, WrappedTrainings
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_FAILED
+from slurm_ft.agent.work_watch import FinishWatch, StartupWatch
+from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
+from slurm_ft.core.preset import ADDED_ARGUMENTS
+from slurm_ft.core.spec import Policy, RunSpec
+from slurm_ft.errors import EXIT_FAILED, EXIT_PERMANENT
+from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import read_rank_failure
 from slurm_ft.util import procfs
+from slurm_ft.util.io_thread import IOThread
 from slurm_ft.wire import rank_packets
-from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet
+from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet, RankDone, RankFailed
 
 URGENT_PACKETS = ("waits", "can_save", "paused")
 """Packets whose news travels in heartbeats, and must not wait for the next regular one."""
+
+SIGKILL_CODES = (-signal.SIGKILL, 128 + signal.SIGKILL)
+"""The exit codes of a killed rank, and of a shell that wraps one."""
+
+MIN_LATE_CHECKS = 3
+"""Time alone proves nothing: the agent may have been suspended along with the rank."""
 
 
 class Attempt:
@@ -57,8 +76,8 @@ class Attempt:
         self._socket = socket
         self._ranks = ranks
         self._local_ranks: list[int] = []  # shared with `checkpoints` and `pauses`, so it is changed in place
-        self._wrapped = WrappedTrainings()
-        self._programs = WrappedPrograms()
+        self._wrapped = _WrappedTrainings()
+        self._programs = _WrappedPrograms()
         self._trains_unattached = False
         self.aggregator = ReportAggregator(number, link.report, link.outbox.add_commits, link.heartbeat_interval)
         self.protection = ProtectionReports(index == 0, link.request_heartbeat)
@@ -320,3 +339,190 @@ class Attempt:
         if self.is_between_trainings or self._has_succeeded:  # it is no hang to wait for the logs
             heartbeat["outside_training"] = True
         self.pauses.add_status(heartbeat)  # reads "jit"
+
+
+# --- Describing an exit -----------------------------------------------------------------------------------------------
+
+
+@dataclass
+class ExitReports:
+    """Builds the reports of one attempt. `gpus` are the bus IDs of the job step's GPUs, in the order of the ranks."""
+
+    paths: RunPaths
+    replica: int
+    attempt: int
+    host: str
+    gpus: Sequence[str]
+    oom: OomWatch
+    files: IOThread
+    injected: set[int] = field(default_factory=set)
+    """The ranks that have received an injected fault."""
+    resume_arguments: dict[int, str] = field(default_factory=dict)
+    """What slurm-ft has added to the command of each rank that has yet to make a step."""
+
+    async def describe(self, rank_exit: Exit, first_rank: int, logs: RankLogs) -> RankDone | RankFailed:
+        """Returns the report of an exit, with the traceback if that can be read in time.
+
+        `first_rank` is the lowest rank on this node.
+        """
+        if rank_exit.code == 0:
+            await logs.flush()  # without a timeout: this report may end the job, and the output would be lost
+            return {"type": "rank_done", "attempt": self.attempt, "rank": rank_exit.rank}
+        message = ""
+        traceback = ""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POSTMORTEM_TIMEOUT):
+                message, traceback = await self._read_failure(rank_exit.rank, logs)
+        return self.failure(rank_exit, first_rank, message, traceback)
+
+    async def _read_failure(self, rank: int, logs: RankLogs) -> tuple[str, str]:
+        await logs.flush()
+        return await self.files.do(partial(read_rank_failure, self.paths, self.replica, self.attempt, rank))
+
+    def refusal(self, rank: int, first_rank: int, what: str) -> RankFailed:
+        """Describes a rank that refuses to continue the training, and has not exited yet."""
+        report = self.failure(Exit(rank, EXIT_PERMANENT, time.monotonic()), first_rank)
+        report["what"] = what
+        report["refused"] = True
+        return report
+
+    def rehearsal(self, rank: int, first_rank: int, what: str) -> RankFailed:
+        """Describes a rank that waits to be restarted, and marks its failure as injected.
+
+        If the rank exited instead, its wrapper could run the next command.
+        """
+        self.injected.add(rank)
+        report = self.failure(Exit(rank, -signal.SIGTERM, time.monotonic()), first_rank)
+        report["what"] = what
+        return report
+
+    def failure(self, rank_exit: Exit, first_rank: int, message: str = "", traceback: str = "") -> RankFailed:
+        """Describes a failed rank. `message` and `traceback` are those of its error, if it has left any."""
+        rank = rank_exit.rank
+        oom_kill = self._find_oom_kill(rank_exit, has_raised=bool(message))
+        what = self._describe_cause(rank_exit, oom_kill)
+        if message:
+            what += f": {message}"
+        report: RankFailed = {
+            "type": "rank_failed",
+            "attempt": self.attempt,
+            "rank": rank,
+            "host": self.host,
+            "what": what,
+            "code": rank_exit.code,
+            "signal": rank_exit.signal_name,
+            "age": time.monotonic() - rank_exit.at,
+            "log": str(self.paths.rank_log(self.replica, self.attempt, rank)),
+            "traceback": traceback,
+        }
+        if rank_exit.wrapper_runs:
+            report["code"] = None
+            report["behind_wrapper"] = True
+        if self.gpus:
+            report["gpu"] = self.gpus[(rank - first_rank) % len(self.gpus)]
+        if oom_kill:
+            report["oom"] = True
+            if self.oom.has_hit_job():
+                report["job_oom"] = True
+        if rank in self.injected:
+            report["injected"] = True
+        return report
+
+    def _find_oom_kill(self, rank_exit: Exit, has_raised: bool) -> str | None:
+        """Returns a phrase such as "by the OOM killer" if that is what has ended the rank."""
+        if rank_exit.rank in self.injected:
+            return None
+        # While its wrapper runs, the exit code of the training is unknown.
+        vanished_behind_wrapper = rank_exit.wrapper_runs and not has_raised
+        if rank_exit.code in SIGKILL_CODES or vanished_behind_wrapper:
+            return self.oom.describe_kill() or None
+        return None
+
+    def _describe_cause(self, rank_exit: Exit, oom_kill: str | None) -> str:
+        if oom_kill:
+            return f"rank {rank_exit.rank} was killed {oom_kill}"
+        added = self.resume_arguments.get(rank_exit.rank)
+        if added and rank_exit.code > 0:  # the program may have rejected them
+            return f"{rank_exit.description} {ADDED_ARGUMENTS} `{added}`"
+        return rank_exit.description
+
+
+# --- Failures that no exit shows --------------------------------------------------------------------------------------
+
+
+class _WrappedTrainings:
+    """Follows the packets of one attempt. A process behind a wrapper says when it starts to train and when it succeeds.
+
+    Only a rank's latest training counts, so a wrapper may retry. It may also ignore a failure after the training loop.
+    A forked child's success ends only its own training, and its parent's success ends all.
+    """
+
+    def __init__(self) -> None:
+        self._running: dict[int, set[int]] = defaultdict(set)  # by rank, the `child` of each training
+        self._begun: set[int] = set()
+        self._after_loop: set[int] = set()
+
+    def observe(self, rank: int, packet: Packet) -> None:
+        kind = packet.get("type")
+        if kind == "wrapped_training" and packet.get("running"):
+            self._begun.add(rank)
+            self._running[rank].add(packet.get("child", 0))
+            self._after_loop.discard(rank)
+        elif kind == "wrapped_training" and packet.get("child"):
+            self._running[rank].discard(packet["child"])
+        elif kind == "wrapped_training":
+            self._running[rank].clear()
+        elif kind == "progress" and packet.get("phase") == AFTER_TRAINING:
+            self._after_loop.add(rank)
+        elif kind == "progress" and packet.get("phase") == TRAIN:
+            self._after_loop.discard(rank)
+
+    def has_begun(self, rank: int) -> bool:
+        return rank in self._begun
+
+    def has_died(self, rank: int) -> bool:
+        """Returns whether the training of a rank was cut short, given that its process has exited."""
+        return bool(self._running[rank]) and rank not in self._after_loop
+
+
+class _WrappedPrograms:
+    """Follows the Python programs of a wrapper in which nothing was seen to train.
+
+    The main program is the one that comes nearest to a training, and a wrapper may tolerate the failure of the others.
+    Of several that come equally near, one success is enough: nothing tells which of them is only a helper.
+    """
+
+    def __init__(self) -> None:
+        self._reached: dict[int, int] = {}  # by rank, the highest stage of any program
+        self._succeeded: dict[int, int] = {}  # the same for those that have succeeded
+
+    def observe(self, rank: int, packet: Packet) -> None:
+        if packet.get("type") == "wrapped_program":
+            stages = self._succeeded if packet["succeeded"] else self._reached
+            stages[rank] = max(packet["stage"], stages.get(rank, 0))
+
+    def has_died(self, rank: int) -> bool:
+        """Returns whether the main program of a rank was cut short, given that its wrapper has exited."""
+        return self._reached.get(rank, -1) > self._succeeded.get(rank, -1)
+
+
+class WorkerLoopWatch:
+    """Times the signs of life of a worker loop, once the rank has reported one. `now` is monotonic time."""
+
+    def __init__(self, policy: Policy) -> None:
+        self._policy = policy
+        self._heard_at: float | None = None
+        self._late_checks = 0
+
+    def on_packet(self, packet: rank_packets.WorkerLoop, now: float) -> None:
+        self._heard_at = now if packet["runs"] else None
+        self._late_checks = 0
+
+    def check(self, now: float) -> float | None:
+        """Returns the seconds of silence once they prove a failure, and else None. Call it at each heartbeat."""
+        if self._heard_at is None or self._policy.hang_after <= 0:
+            return None
+        silence = now - self._heard_at
+        if silence > self._policy.agent_timeout:
+            self._late_checks += 1
+        return silence if self._late_checks == MIN_LATE_CHECKS else None

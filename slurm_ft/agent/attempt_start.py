@@ -1,7 +1,8 @@
-"""Starts the ranks of one attempt on this node, and watches how they come up."""
+"""Starts the ranks of each attempt on this node, watches how they come up, and keeps the starts and stops in order."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -9,15 +10,15 @@ from functools import partial
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.agent.attempt_sequence import AttemptSequence
+from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.launched import LaunchedRanks
+from slurm_ft.agent.leftovers import RestartCleanup
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Ranks, create_logs
-from slurm_ft.agent.restart_cleanup import RestartCleanup
-from slurm_ft.agent.slow_start import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
+from slurm_ft.agent.work_watch import StartupWatch
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
 from slurm_ft.node.oom import OomWatch
@@ -27,6 +28,63 @@ from slurm_ft.wire.protocol import (
     LauncherStarted,
     Start,
 )
+
+
+class AttemptSequence:
+    """Orders the starts and stops of attempts, which run as concurrent tasks.
+
+    A `clear` may arrive while its attempt is still starting, and a repeated one after the next attempt has begun. So
+    those tasks ask here again after an `await`. `create` returns the `Attempt` with a given number.
+    """
+
+    def __init__(self, create: Callable[[int], Attempt]) -> None:
+        self._create = create
+        self._current = create(0)
+        self._to_clear = 0  # the latest attempt that the controller has told this agent to stop
+        self._cleared = 0  # the latest attempt whose ranks and leftovers are gone
+        self._start_done = asyncio.Event()
+        self._start_done.set()
+
+    @property
+    def current(self) -> Attempt:
+        return self._current
+
+    # Starting
+
+    def begin(self, number: int) -> Attempt:
+        """Replaces the current attempt with a new one, which is starting until `end_start`."""
+        self._current = self._create(number)
+        self._start_done.clear()
+        return self._current
+
+    def end_start(self) -> None:
+        """Records that the ranks have been started, or that their start was canceled."""
+        self._start_done.set()
+
+    @property
+    def is_starting(self) -> bool:
+        return not self._start_done.is_set()
+
+    async def wait_for_start(self) -> None:
+        await self._start_done.wait()
+
+    # Stopping
+
+    def request_clear(self, number: int) -> None:
+        """Records that the controller wants this attempt and all earlier ones stopped."""
+        self._to_clear = max(self._to_clear, number)
+
+    def end_clear(self, number: int) -> None:
+        """Records that the attempt's ranks and leftovers are gone."""
+        self._cleared = number
+
+    def is_wanted(self, attempt: Attempt) -> bool:
+        """Returns whether the attempt has been neither replaced nor told to stop."""
+        return attempt is self._current and self._to_clear < attempt.number
+
+    def follows_cleared(self, attempt: Attempt) -> bool:
+        """Returns whether this agent has cleaned up after the attempt just before this one."""
+        return self._cleared == attempt.number - 1
 
 
 @dataclass(frozen=True)

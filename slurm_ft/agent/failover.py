@@ -20,24 +20,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
-from slurm_ft.agent.slurm_outage import SlurmOutage, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.launch.backend import HeadRequest
+from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import shared_path
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp, log_size
 from slurm_ft.run_folder.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.util.files import read_log
 from slurm_ft.util.own_python import own_python
 
 STAGGER = 0.5
@@ -45,6 +49,17 @@ MAX_STAGGER = 10.0
 """Upper limit in seconds of the delay that an agent gets from its index, however large the run is."""
 MAX_TRIES = 2
 """How many heads one agent starts, or fails to start although slurmctld responds."""
+
+RECOVERY_SECONDS = 120.0
+"""For this long after an outage, slurmctld may respond but still refuse job steps."""
+
+POLL_INTERVAL = 0.5
+CHECK_LEASE_AFTER = 2.0
+"""Seconds of controller silence (two missed heartbeat replies) before the agent starts polling the lease."""
+START_POLL_INTERVAL = 0.1
+OUTAGE_POLL_INTERVAL = 10.0
+"""Seconds between queries to a slurmctld that does not respond."""
+CHECKS_PER_ORPHAN_TIMEOUT = 3
 
 
 def stale_after(head_timeout: float) -> float:
@@ -82,15 +97,6 @@ class Election:
         return silence >= self._head_timeout + delay and unchanged >= stale_after(self._head_timeout) + delay
 
 
-POLL_INTERVAL = 0.5
-CHECK_LEASE_AFTER = 2.0
-"""Seconds of controller silence (two missed heartbeat replies) before the agent starts polling the lease."""
-START_POLL_INTERVAL = 0.1
-OUTAGE_POLL_INTERVAL = 10.0
-"""Seconds between queries to a slurmctld that does not respond."""
-CHECKS_PER_ORPHAN_TIMEOUT = 3
-
-
 class HeadFailover:
     """Monitors the head on behalf of one agent, and starts a replacement when it fails.
 
@@ -120,7 +126,7 @@ class HeadFailover:
         self._on_epoch = on_epoch
         self._resigned = False
         self._election = Election(index, host, spec.policy.head_timeout)
-        self._outage = SlurmOutage(paths)
+        self._outage = _SlurmOutage(paths)
         self._check_interval = spec.policy.orphan_timeout / CHECKS_PER_ORPHAN_TIMEOUT
 
     @property
@@ -303,3 +309,53 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
 
 def _log(message: str) -> None:
     print(f"slurm-ft agent: {message}", file=sys.stderr, flush=True)
+
+
+# --- Outages of slurmctld ---------------------------------------------------------------------------------------------
+
+
+class _SlurmOutage:
+    """What this node has observed of slurmctld. Times are from time.monotonic().
+
+    Attributes:
+        ongoing: Whether the latest query went unanswered.
+        checked_at: When the latest query ended.
+        seen_at: When the latest unanswered query ended.
+    """
+
+    def __init__(self, paths: RunPaths) -> None:
+        self._paths = paths
+        self.ongoing = False
+        self.checked_at = -math.inf
+        self.seen_at = -math.inf
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the outage goes on, or slurmctld may still be recovering from it."""
+        return time.monotonic() - self.seen_at < RECOVERY_SECONDS
+
+    async def check(self) -> None:
+        """Queries slurmctld, which can take 30 s."""
+        self.ongoing = await asyncio.to_thread(self._is_unreachable)
+        self.checked_at = time.monotonic()
+        if self.ongoing:
+            self.seen_at = self.checked_at
+
+    def _is_unreachable(self) -> bool:
+        """Other errors, such as a missing or broken squeue, are no reason to wait: they would never end."""
+        from slurm_ft.slurm.client import SlurmClient, Unreachable  # slow, and most agents never need it
+
+        with contextlib.suppress(OSError, SlurmFTError):
+            job = SlurmClient().job(Session.read(self._paths).allocation.slurm_id)
+            if isinstance(job, Unreachable):
+                return "timed out" in job.reason or SLURMCTLD_UNREACHABLE.search(job.reason) is not None
+        return False
+
+
+def srun_was_unanswered(log: Path, offset: int) -> bool:
+    """Returns whether an srun that logs from `offset` on has failed to reach slurmctld.
+
+    srun has the same wording for a slurmd that it cannot reach, but those lines do not begin with "Unable to".
+    """
+    lines = read_log(log, offset).splitlines()
+    return any(line.startswith("srun: error: Unable to") and SLURMCTLD_UNREACHABLE.search(line) for line in lines)

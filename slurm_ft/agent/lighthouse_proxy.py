@@ -1,15 +1,20 @@
-"""A local TCP proxy that gives ranks a fixed address for the Lighthouse, which may restart or move."""
+"""A local TCP proxy that gives ranks a fixed address for the Lighthouse, which may restart or move.
+
+It also keeps the ranks of a partitioned node out of the quorum.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.run_folder import linked_files
 from slurm_ft.util import lookup
 from slurm_ft.util.coherence import refreshed
@@ -25,6 +30,12 @@ CONNECT_TIMEOUT = 5.0
 """Seconds to wait for the Lighthouse to accept a connection."""
 MAX_DELIVERY_DELAY = 0.25
 """Seconds that a rank may take to read a reply that was forwarded to it."""
+
+FENCE_CHECK_INTERVAL = 0.25
+FENCE_AFTER = 1.75
+PROBE_TIMEOUT = 0.8
+"""Seconds of controller silence before the agent probes the Lighthouse, and the timeout of that probe. Together they
+must be short enough to fence a partitioned node before the controller declares it lost."""
 
 
 class LighthouseProxy:
@@ -166,3 +177,20 @@ async def _pump(
     except OSError:
         writer.close()
         raise
+
+
+async def fence_when_cut_off(link: ControllerLink, proxy: LighthouseProxy) -> None:
+    """Fences the ranks whenever both the controller and the Lighthouse are unreachable. Runs until it is cancelled.
+
+    The controller will replace a partitioned node, so its ranks must not rejoin the quorum when the network
+    recovers. If only the controller is down, they keep training.
+    """
+    while True:
+        await asyncio.sleep(FENCE_CHECK_INTERVAL)
+        if link.silence() <= FENCE_AFTER:
+            continue
+        if await proxy.is_reachable(PROBE_TIMEOUT):
+            continue
+        if not proxy.fenced:
+            print("slurm-ft agent: controller and Lighthouse are unreachable; fencing the ranks", file=sys.stderr)
+            proxy.fence()

@@ -15,8 +15,7 @@ import socket
 import sys
 
 from slurm_ft.agent.agent import Agent
-from slurm_ft.agent.deputy import deputize
-from slurm_ft.agent.standby import stand_by
+from slurm_ft.agent.standby import deputize, stand_by
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.util import log_level

@@ -23,6 +23,8 @@ from slurm_ft.util import storage
 from slurm_ft.util.coherence import open_for_writing, publish
 from slurm_ft.util.processes import raise_open_file_limit
 
+POSTMORTEM_TIMEOUT = 2.0
+"""Seconds to wait for a failed rank's traceback and log. After that, its exit is reported without them."""
 BUFFER_BYTES = 8 << 20
 READ_BYTES = 1 << 20
 """The most that a program can make a pipe hold, so that one read empties it."""

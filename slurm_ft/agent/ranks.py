@@ -9,7 +9,7 @@ failures are reported at once, and their success when the task has exited too.
 
 If a task is a wrapper, signals go to the Python process behind it, its *program*. The task's exit code still decides.
 
-rank_processes.py has the kinds of process. spawned_task.py reaps the agent's own children, and the zygote its forks.
+rank_processes.py has the kinds of process, and reaps the agent's own children. The zygote reaps its forks.
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.rank_logs import RankLog, RankLogs
-from slurm_ft.agent.rank_processes import LauncherChild, ProcessTable, RankProcess, Task
-from slurm_ft.agent.spawned_task import SpawnedTask
+from slurm_ft.agent.rank_processes import LauncherChild, ProcessTable, RankProcess, SpawnedTask, Task
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.learned import LearnedZygotes
 from slurm_ft.errors import EXIT_FAILED

@@ -13,13 +13,12 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.control import commands as control
-from slurm_ft.control.campaign import InjectionResult, request_injector, run_campaign
+from slurm_ft.control.campaign import InjectionResult, PlannedFault, request_injector, run_campaign, schedule_faults
 from slurm_ft.control.commands import Deadline
 from slurm_ft.core.roles import replicas_of, role_of, with_role
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
-from slurm_ft.faults.planning import PlannedFault, schedule_faults
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION

@@ -12,13 +12,16 @@ lock. Code that has awaited must read the state again. Parts only record events;
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from slurm_ft.controller.agents import AgentRegistry
+from slurm_ft.controller.agents import AgentRegistry, Deliveries
 from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
@@ -27,17 +30,13 @@ from slurm_ft.controller.checkpoints.memory_release import MemoryRelease
 from slurm_ft.controller.checkpoints.save_budget import SaveBudget
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
-from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.controller.detect.drains import watch_drains
 from slurm_ft.controller.detect.failure_detector import FailureDetector
-from slurm_ft.controller.detect.host_probe import HostProber
-from slurm_ft.controller.detect.liveness import LivenessMonitor
+from slurm_ft.controller.detect.liveness import HostProber, LivenessMonitor
 from slurm_ft.controller.detect.network_test import NetworkTests
 from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.effects import ClusterEffects
-from slurm_ft.controller.endpoint import keep_published
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
-from slurm_ft.controller.exits import EXIT_DEPOSED, EXIT_RELAUNCH
+from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.injector import Injector
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
@@ -47,7 +46,7 @@ from slurm_ft.controller.loop import PAUSE_THRESHOLD, Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
-from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter, Recorder
 from slurm_ft.controller.requests import poll_requests
 from slurm_ft.controller.save_requests import SaveRequests
 from slurm_ft.controller.services.deputy import Deputy
@@ -63,7 +62,6 @@ from slurm_ft.controller.state_writer import StateWriter
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.survivors import SurvivorNotifier
-from slurm_ft.controller.tasks import crash
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import is_steady
 from slurm_ft.core.hangs import HangDetector
@@ -73,6 +71,7 @@ from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.launch.base import Ended, Launcher
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import is_mesh_worker
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Clock, EventLog
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
 from slurm_ft.run_folder.lease import LeaseHolder
@@ -88,10 +87,13 @@ CATCH_UP = MAX_RECONNECT_INTERVAL_MS / 1000 + 1.0
 that could not connect meanwhile needs time for its next try."""
 FINAL_WRITE_TIMEOUT = 5.0
 
-log = logging.getLogger("slurm_ft.controller")
 
 Service = Callable[[], Coroutine[Any, Any, None]]
 """A background task. It starts once the state has been restored, and is cancelled when the controller ends."""
+
+ENDPOINT_CHECK_INTERVAL = 1.0
+
+log = logging.getLogger("slurm_ft.controller")
 
 
 class Controller:
@@ -119,7 +121,7 @@ class Controller:
         self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
         self._ticked_at = 0.0
 
-        self.tasks = Tasks(crash)
+        self.tasks = Tasks(_crash)
         self.files = IOThread("files")
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
         self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock, run_dir=str(paths.root))
@@ -341,7 +343,7 @@ class Controller:
         return [
             partial(self.dispatcher.run, self.server),
             self._run_ticks,
-            lambda: keep_published(paths.endpoint, self.server.endpoint, files, self.lease),
+            lambda: _keep_endpoint_published(paths.endpoint, self.server.endpoint, files, self.lease),
             partial(poll_requests, paths, files, self.agents, self.stopper, injector.inject, note, self._flush_events),
             partial(self.moves.poll_requests, paths, files, self.recorder.writer),
             partial(watch_drains, spec, self._launcher.allocation, state, record),
@@ -500,3 +502,22 @@ class Controller:
         summary = self.state_writer.summary()
         await asyncio.gather(self.notifier.end(), self.state_writer.comment.end(summary), self.node_records.end())
         self.server.close()
+
+
+async def _keep_endpoint_published(path: Path, endpoint: str, files: IOThread, lease: LeaseHolder) -> None:
+    """Restores the file whenever it names another endpoint, until cancelled.
+
+    Agents look the controller up in that file. A controller that was suspended while it started overwrites it before it
+    notices that it has been deposed.
+    """
+    while True:
+        await asyncio.sleep(ENDPOINT_CHECK_INTERVAL)
+        with contextlib.suppress(OSError):
+            if await files.do(partial(linked_files.read, path)) != endpoint and lease.may_act():
+                await files.do(partial(linked_files.write, path, endpoint))
+
+
+def _crash(error: BaseException) -> None:
+    """An exception in any task ends the process, so that the head starts a new controller."""
+    log.critical("a task of the controller failed", exc_info=error)
+    os._exit(EXIT_CRASHED)

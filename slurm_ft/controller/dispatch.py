@@ -7,15 +7,13 @@ import time
 from dataclasses import dataclass
 from typing import TypeGuard, get_args
 
-from slurm_ft.controller.agents import AgentKey, AgentRecord, AgentRegistry, shutdown_command
+from slurm_ft.controller.agents import AgentKey, AgentRecord, AgentRegistry, Deliveries, Verdict, shutdown_command
 from slurm_ft.controller.checkpoints.coordinator import CheckpointCoordinator
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
-from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.detect.failure_detector import FailureDetector
-from slurm_ft.controller.detect.host_probe import HostProber
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
+from slurm_ft.controller.detect.liveness import HostProber
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
@@ -23,7 +21,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
-from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, Recorder
 from slurm_ft.controller.services.deputy import Deputy
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.standbys import Standbys

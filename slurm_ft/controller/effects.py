@@ -9,8 +9,7 @@ from functools import partial
 from slurm_ft.controller.agents import AgentRegistry, shutdown_command
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import LivenessMonitor
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, NOT_RESPONDING
-from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, NOT_RESPONDING, Recorder
 from slurm_ft.controller.services.staging import BUSY, Staging
 from slurm_ft.controller.steps import Launched, Steps
 from slurm_ft.controller.training import TrainingTracker

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from slurm_ft.controller.deliveries import Deliveries
+from slurm_ft.controller.agents import Deliveries
 from slurm_ft.core import notes
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import join_records

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from slurm_ft.controller.agents import AgentRegistry
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.requests import InjectRequest
 from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind

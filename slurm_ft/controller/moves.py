@@ -16,8 +16,8 @@ from typing import Any
 
 from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_decisions import unwanted

@@ -25,11 +25,11 @@ from dataclasses import dataclass, field
 
 from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.stopping import Stopper
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.views import Preemption, Unreachable
+from slurm_ft.util.aio import Spawn
 
 QUERY_TIMEOUT = 10.0
 END_QUERY_TIMEOUT = 3.0

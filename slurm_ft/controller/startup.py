@@ -19,11 +19,10 @@ from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
 from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.earlier_jobs import Resume, recorded_checkpoints
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
 from slurm_ft.controller.history import History
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, Recorder
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.steps import Steps

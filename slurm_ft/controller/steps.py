@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from slurm_ft.controller.agents import AgentRegistry, shutdown_command
 from slurm_ft.controller.services.standbys import Standbys
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import Spawn
 
 ESCALATE_AFTER = 10.0
 """Seconds for a job step to exit before termination escalates: from the shutdown command to SIGTERM, then SIGKILL."""

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.util.aio import Spawn
 from slurm_ft.wire import protocol
 
 BATCH_SIZE = 50

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.core import host_transitions, known_errors, link_transitions, nonfinite, repeated_failures, resumes
+from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_failures, resumes
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.repeated_failures import NO_SIGNATURE, PastFailure
 from slurm_ft.core.replica_transitions import ran_long
@@ -47,7 +47,7 @@ def _add_failure(state: RunState, before: Replica, failure: Failure, event: Even
     if failure.nonfinite:
         state = nonfinite.mark_blamed(state, past.host, event.t)
     if failure.link:
-        state = link_transitions.blamed(state, [past.host])
+        state = host_transitions.links_blamed(state, [past.host])
     return state
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.core import known_errors, link_transitions
+from slurm_ft.core import host_transitions, known_errors
 from slurm_ft.core.events import Event
 from slurm_ft.core.repeated_failures import NO_SIGNATURE
 from slurm_ft.core.state import FINAL, Failure, Outage, Replica, RunState, State
@@ -76,7 +76,7 @@ def _has_working_settings(replica: Replica, state: RunState) -> bool:
     """Returns whether the run's network settings are known to work.
 
     A requeued job has the settings of the one before, whereas a new submission may have a mistake in them. The test's
-    event tells head/progress_reader.py that the ranks were stuck, and so ends a series of such jobs.
+    event tells head/session_progress.py that the ranks were stuck, and so ends a series of such jobs.
     """
     if replica.ever_joined:
         return True
@@ -116,7 +116,7 @@ def _blame_nodes(state: RunState, replica: Replica, failure: Failure, bad: tuple
     next_state = State.LOST if replica.state is State.READY else replica.state
     replica = replica.to(next_state, event.t, suspects=bad, restarts=restarts)
     failure = replace(failure, what=event.data["what"], host=bad[0], rank=None, link=True, category="link")
-    state = link_transitions.blamed(state, bad)
+    state = host_transitions.links_blamed(state, bad)
     return _with_outage(state, replica, failure, NO_SIGNATURE, event.t)
 
 

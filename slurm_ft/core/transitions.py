@@ -18,7 +18,6 @@ from functools import reduce
 from slurm_ft.core import (
     failure_history,
     host_transitions,
-    link_transitions,
     move_transitions,
     network_faults,
     nonfinite,
@@ -245,7 +244,7 @@ def _after_commits(state: RunState, replicas: Iterable[int]) -> RunState:
     """Applies what follows for the run from a commit of these replicas."""
     if state.held_writers and not _has_departures(state):  # then only a heal can have let them commit
         state = replace(state, held_writers=state.held_writers.difference(replicas))
-    return link_transitions.after_commits(state)
+    return host_transitions.links_proven(state)
 
 
 def _has_departures(state: RunState) -> bool:
@@ -282,7 +281,6 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.STATE_GIVEN_UP: resumes.given_up,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     **host_transitions.HANDLERS,
-    **link_transitions.HANDLERS,
     **move_transitions.HANDLERS,
 }
 

@@ -1,4 +1,8 @@
-"""Runs one session, the part of a run within one job: takes the lease, runs the head, then requeues or exits."""
+"""Runs one session, the part of a run within one job: takes the lease, runs the head, then requeues or exits.
+
+A head is *deposed* once another node has taken over its run. It must not exit before the run ends: it is the batch
+script, so its exit would end the job.
+"""
 
 from __future__ import annotations
 
@@ -6,32 +10,47 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
+from functools import partial
 
 from slurm_ft import env
-from slurm_ft.controller.earlier_jobs import check_same_training
+from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
+from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFailed, SlurmFTError, UsageError
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFailed, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head import dependents
 from slurm_ft.head.alarm import WarnIn
-from slurm_ft.head.deposed import wait_while_deposed
-from slurm_ft.head.folder import take_folder
 from slurm_ft.head.head import Head, HeadLocation, print_status
-from slurm_ft.head.headless import record_end
-from slurm_ft.head.requeue import RESUBMIT, links, requeue_or_end
+from slurm_ft.head.headless import record_end, store_held_states
+from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_end
+from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.slurm.srun_command import array_task
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import is_mesh_worker
-from slurm_ft.run_folder import preserved
+from slurm_ft.run_folder import event_log, preserved
+from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
-from slurm_ft.run_folder.lease import Deposed, Lease
+from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
+from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.seed import create_seed
+from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.slurm.views import Preemption
+from slurm_ft.train.world.results import are_unchanged, describe_files, record_variables
 from slurm_ft.util import log_level, lookup, secrets
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
-from slurm_ft.util.storage import retry
+from slurm_ft.util.storage import NO_ROOM, retry
 from slurm_ft.wire.channel import make_keys
+
+PREVIOUS_JOB_TIMEOUT = 600.0
+PREVIOUS_JOB_POLL = 5.0
+
+SIGNAL_QUERY_TIMEOUT = 5.0
 
 
 def open_run(paths: RunPaths, spec: RunSpec) -> None:
@@ -63,7 +82,7 @@ def supervise_run(
     log_level.configure("head")
     spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
     _check_node_count(spec, location)
-    lease = take_folder(paths, spec, location)
+    lease = _take_folder(paths, spec, location)
     session = _new_session(paths, spec, location)
     code = EXIT_FAILED
     try:
@@ -162,3 +181,131 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
         lease.release(code)
     lease.close()
     backend_of(spec.cluster).clean_up(paths)
+
+
+# --- Taking over the run folder from earlier jobs ---------------------------------------------------------------------
+
+
+def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
+    """Acquires the lease, installs this job's spec, and deletes outdated requests. Returns the lease.
+
+    Raises UsageError or RunFolderError.
+    """
+    try:
+        lease = retry(_acquire_lease, paths, spec, location)
+        retry(install_spec, paths, spec)
+        retry(create_seed, paths)
+        retry(_record_submission, paths, spec, location, lease.epoch)
+    except OSError as error:
+        hint = "choose another with --run-dir"
+        if error.errno in NO_ROOM:  # in another folder, a training would start over
+            hint = "free some space there, and submit the job again"
+        raise RunFolderError(f"the run folder `{paths.root}` cannot be written: {error.strerror}", hint) from None
+    paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
+    _discard_stop_of_other_jobs(paths, location.job_id)
+    return lease
+
+
+def _acquire_lease(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
+    """Acquires the lease. If a job that is ending still holds it, waits until Slurm has killed that job."""
+    deadline = time.monotonic() + PREVIOUS_JOB_TIMEOUT
+    while True:
+        try:
+            return leases.acquire(paths.lease, location.host, location.job_id)
+        except leases.Held as error:
+            claim = leases.newest(paths.lease)
+            if claim is None or time.monotonic() > deadline:
+                raise _with_best_hint(error) from None
+            if not backend_of(spec.cluster).is_job_ending(claim.job_id):
+                raise _with_best_hint(error) from None
+            print_status(f"waiting for job {claim.job_id} to release the run folder")
+            time.sleep(PREVIOUS_JOB_POLL)
+
+
+def _with_best_hint(error: leases.Held) -> leases.Held:
+    """Returns the error to show. In a job array, the likely cause is that its tasks share the run folder."""
+    is_array_task = "SLURM_ARRAY_TASK_ID" in os.environ
+    return leases.Held(error.message, OWN_FOLDER_HINT if is_array_task else error.hint)
+
+
+def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, epoch: int) -> None:
+    """Records whether this job begins a new submission, or continues that of an earlier job."""
+    last_code = None
+    if epoch > 1:
+        last_code = leases.read(paths.lease, epoch - 1).ended
+    files = None
+    if last_code == EXIT_DONE:
+        files = describe_files(paths.pinned)
+    if backend_of(spec.cluster).restarts_head:
+        begin_submission(paths, location.job_id, [location.job_id], spec, files, follows_failure=True)
+        return
+
+    job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
+    continued = continued_jobs(paths, job_id, os.environ)
+    events = event_log.read(paths.events) if continued else ()
+    ending = summarize_last_session(events, EXIT_TRY_AGAIN)
+    has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself
+    follows_failure = has_lost_head or ending.reason is Reason.NODES_LOST
+    begin_submission(paths, job_id, continued, spec, files, follows_failure, lambda: are_unchanged(paths.pinned))
+    if spec.replica.pin_files:
+        record_variables(paths.pinned)
+
+
+def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:
+    """Deletes a stop request that names only other jobs.
+
+    A request outlives a job that is cancelled before it starts. A request that names no job is meant for any job.
+    """
+    with contextlib.suppress(OSError):
+        meant_for = {job.partition("_")[0] for job in paths.stop.read_text(errors="replace").split()}
+        names_jobs = bool(meant_for) and all(job.isdecimal() for job in meant_for)
+        if names_jobs and meant_for.isdisjoint({job_id, os.environ.get("SLURM_ARRAY_JOB_ID")}):
+            paths.stop.unlink()
+
+
+# --- Waiting after another node has taken over the run ----------------------------------------------------------------
+
+
+def wait_while_deposed(paths: RunPaths, spec: RunSpec) -> int:
+    """Waits until a later head ends the run, and returns the run's exit code.
+
+    Returns EXIT_TRY_AGAIN if the lease is not renewed for `orphan_timeout`. Meanwhile, stop signals are forwarded
+    through the stop file. Time limit warnings are ignored, because the new head has its own timer for them.
+    """
+    print_status("another node has taken over this run; waiting for it to end")
+    for signum, (_, code) in SIGNALS.items():
+        is_warning = code == EXIT_TRY_AGAIN
+        signal.signal(signum, signal.SIG_IGN if is_warning else partial(_request_stop, paths, spec))
+    ended = leases.wait_for_end(paths.lease, spec.policy.orphan_timeout, RENEW)
+    if ended is None:
+        _end_abandoned_run(paths, spec)
+        return EXIT_TRY_AGAIN
+    return ended
+
+
+def _end_abandoned_run(paths: RunPaths, spec: RunSpec) -> None:
+    """Saves the keepers' states and records the end of a run whose last head has disappeared."""
+    why = "no head is supervising this run any more"
+    print_status(why)
+    store_held_states(paths, spec.policy)
+    record_end(paths, EXIT_TRY_AGAIN, why)
+    with contextlib.suppress(OSError):  # the keepers exit when the lease says that the run has ended
+        Lease.share(paths.lease, leases.newest_epoch(paths.lease)).release(EXIT_TRY_AGAIN)
+
+
+def _slurm_ends_job() -> bool:
+    """Returns whether the job is known to be preempted, requeued or cancelled."""
+    job_id = array_task(os.environ) or os.environ.get("SLURM_JOB_ID", "")
+    slurm = SlurmClient(timeout=SIGNAL_QUERY_TIMEOUT)
+    with contextlib.suppress(SlurmFTError):
+        return isinstance(slurm.preemption(job_id), Preemption) or slurm.is_ending(job_id)
+    return False
+
+
+def _request_stop(paths: RunPaths, spec: RunSpec, signum: int, frame: object) -> None:
+    """Handles a stop signal by creating the stop file, which the new controller polls."""
+    if signum == signal.SIGTERM and backend_of(spec.cluster).uses_slurm and _slurm_ends_job():
+        return  # the new head gets this signal too, and a user's stop would prevent the requeue
+    with contextlib.suppress(OSError):
+        if not lookup.exists(paths.again):  # otherwise the signal comes from the requeue, and would stop the next job
+            paths.stop.touch()

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 
 from slurm_ft.core.events import Event, Kind, get_reason
 from slurm_ft.core.reasons import Reason
-from slurm_ft.head.progress_reader import ProgressReader
-from slurm_ft.head.session_progress import count_idle
+from slurm_ft.head.session_progress import ProgressReader, count_idle
 
 MAX_IDLE_SESSIONS = 2
 """The job is not requeued after this many consecutive sessions without progress."""

@@ -1,9 +1,9 @@
 """The keeper process: `python -m slurm_ft.keeper.server --run-dir DIR --host NAME`.
 
-It stores file descriptors by name (store.py) and serves processes of the same user on a Unix socket (rank_requests.py),
-with one thread per connection. With `--copies 2` it also replicates snapshots to another node (copies.py). It holds the
-pieces of just-in-time checkpoints (pieces.py), and serves them over TCP. A lock allows one keeper per run and node; a
-second one exits with code 0.
+It stores file descriptors by name (store.py) and serves processes of the same user on a Unix socket, with one thread
+per connection. With `--copies 2` it also replicates snapshots to another node (copies.py). It holds the pieces of
+just-in-time checkpoints (pieces.py), and serves them over TCP. A lock allows one keeper per run and node; a second one
+exits with code 0.
 
 In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or
 after SIGTERM once the run has ended: Slurm passes no signal on to the job steps of a cancelled job. It also exits if
@@ -27,6 +27,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
@@ -36,15 +37,29 @@ from slurm_ft.keeper.endpoint import KeeperEndpoint
 from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
 from slurm_ft.keeper.network import PURPOSE
 from slurm_ft.keeper.piece_service import PieceService
-from slurm_ft.keeper.pieces import PieceStore
-from slurm_ft.keeper.protocol import PIECE_OPERATIONS, EntryNotFound, KeeperRefused, close_all, receive, send
-from slurm_ft.keeper.rank_requests import handle_piece_request, handle_request
+from slurm_ft.keeper.pieces import Piece, PieceStore
+from slurm_ft.keeper.protocol import (
+    MAX_CLAIM_WAIT,
+    META_BYTES,
+    NAME_PATTERN,
+    PIECE_OPERATIONS,
+    VERSION,
+    EntryNotFound,
+    KeeperRefused,
+    Packet,
+    Room,
+    close_all,
+    receive,
+    send,
+)
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.keeper.respawn import respawn_when_killed
-from slurm_ft.keeper.store import MemoryStore
+from slurm_ft.keeper.store import MemoryStore, size_of
 from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
+from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.files import read_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.wire.peer_stream import address_towards, derived_key
@@ -55,6 +70,128 @@ TICK = 1.0
 MAX_POLL_INTERVAL = 30.0
 """The longest interval in seconds between checks of state.json. Checks are rare to spare the shared file system."""
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+# --- The requests of the node's ranks (protocol.py) -------------------------------------------------------------------
+
+
+class _Reply(NamedTuple):
+    """The reply to a request. `owner` keeps the attached `descriptors` open until they are sent."""
+
+    packet: Packet
+    descriptors: list[int] | tuple[int, ...] = ()
+    owner: object = None
+
+
+def handle_request(
+    store: MemoryStore, packet: Packet, descriptors: list[int], pid: int, replicator: Replicator | None = None
+) -> _Reply:
+    """Executes a request of the process `pid`, and returns the reply.
+
+    Descriptors that the store takes over are removed from `descriptors`; the caller must close the rest. Raises
+    KeeperRefused.
+    """
+    if packet.get("v") != VERSION:
+        raise KeeperRefused(f"unsupported protocol version {packet.get('v')!r}; this keeper uses {VERSION}")
+    operation = packet.get("op")
+    if operation == "allocate":
+        descriptor = store.allocate(_read_number(packet, "bytes", 1, 1 << 50), packet.get("snapshot") is True)
+        return _Reply({"ok": True}, [descriptor], _OwnedDescriptor(descriptor))
+    if operation == "list":
+        return _Reply({"ok": True, "held": store.names()})
+    if operation == "room":
+        room = _measure_room(store, str(packet.get("training")), replicator)
+        return _Reply({"ok": True, "room": list(room)})
+
+    name = packet.get("name")
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+        raise KeeperRefused("a name must consist of 1 to 100 letters, digits or _ . = + -")
+    if operation == "put":
+        _put(store, name, packet.get("meta", {}), descriptors, pid)
+        return _Reply({"ok": True})
+
+    wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
+    if operation == "get":
+        claim = packet.get("claim") is True
+        if claim:
+            store.drop_other_replicas(name)
+            if replicator is not None:  # the replica has restarted, perhaps because a neighbor was lost
+                replicator.forget_neighbors()
+        entry, owner = store.get(name, pid, claim, wait)
+        return _Reply({"ok": True, "meta": entry.meta, "owner": owner, "bytes": entry.bytes}, entry.descriptors, entry)
+    if operation == "copy":
+        if replicator is None:
+            raise KeeperRefused("the run keeps no copies")
+        error = replicator.copy(name, wait, reserve=packet.get("reserve") is True)
+        return _Reply({"ok": True, "error": error})
+    if operation == "drop":
+        store.drop(name, pid)
+        if replicator is not None:
+            replicator.drop_copy(name)
+        return _Reply({"ok": True})
+    raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
+
+
+def _measure_room(store: MemoryStore, training: str, replicator: Replicator | None) -> Room:
+    held = store.snapshot_bytes()
+    copies = 1 if replicator is None else 2
+    return Room(_boot_id(), available_memory(), held.total(), held[training], copies)
+
+
+def _put(store: MemoryStore, name: str, meta: object, descriptors: list[int], pid: int) -> None:
+    if not isinstance(meta, dict) or len(repr(meta)) > META_BYTES:
+        raise KeeperRefused(f"meta must be an object of at most {META_BYTES} bytes")
+    if not descriptors:
+        raise KeeperRefused("the request has no descriptor to store")
+    store.put(name, meta, descriptors, pid)
+    descriptors.clear()
+
+
+def _handle_piece_request(pieces: PieceStore | None, packet: Packet, descriptors: list[int]) -> Packet:
+    """Like `handle_request`, for the PIECE_OPERATIONS."""
+    if pieces is None:
+        raise KeeperRefused("no other node can reach this keeper")
+    try:
+        manifest = Manifest.from_json(packet["manifest"])
+        name = str(packet["name"])
+    except (KeyError, TypeError) as error:
+        raise KeeperRefused(f"malformed request: {error!r}") from None
+    if packet["op"] == "admit":
+        return {"ok": True, "yes": pieces.admit(manifest, name, _read_number(packet, "bytes", 0, 1 << 50))}
+    if packet["op"] == "has_piece":
+        return {"ok": True, "yes": pieces.has(manifest.training, name)}
+    if len(descriptors) != 1 or not size_of(descriptors[0]):
+        raise KeeperRefused("a piece needs one descriptor of memory")
+    pieces.put(manifest, name, Piece(descriptors.pop()))
+    return {"ok": True}
+
+
+def _boot_id() -> str:
+    """Returns an ID of this machine. It is equal for pods, or nodes of a test cluster, that share its memory."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return socket.gethostname()
+
+
+class _OwnedDescriptor:
+    """Closes a file descriptor when this object is garbage collected."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def __del__(self) -> None:
+        os.close(self._descriptor)
+
+
+def _read_number(packet: Packet, name: str, minimum: float, maximum: float) -> Any:
+    value = packet.get(name, 0)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise KeeperRefused(f"{name} must be a number between {minimum:g} and {maximum:g}")
+    return value if name == "wait" else int(value)
+
+
+# --- The process ------------------------------------------------------------------------------------------------------
 
 
 class _StopRequested(Exception):
@@ -177,7 +314,7 @@ class KeeperServer:
         packet, descriptors = received
         try:
             if packet.get("op") in PIECE_OPERATIONS:
-                send(connection, handle_piece_request(self.pieces, packet, descriptors))
+                send(connection, _handle_piece_request(self.pieces, packet, descriptors))
                 return True
             # Another thread may replace the entry meanwhile. The reply stops that from closing the descriptors.
             reply = handle_request(self._store, packet, descriptors, pid, self.replicator)

@@ -43,7 +43,7 @@ class EventLog:
     """The single writer of an event log.
 
     Lines that cannot be written stay in memory and are retried in order. A write may block, so the controller writes
-    from a thread (controller/event_writer.py). Fault injection sets `before_write` to fail or block writes.
+    from a thread (controller/recorder.py). Fault injection sets `before_write` to fail or block writes.
     """
 
     def __init__(self, path: Path) -> None:

@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+Spawn = Callable[[Coroutine[Any, Any, None]], None]
+"""Starts a background task, like `Tasks.spawn`."""
+
 
 class Tasks:
     """Runs coroutines in the background, and passes their exceptions to `on_error`."""

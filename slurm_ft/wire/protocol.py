@@ -437,7 +437,7 @@ class Leaving(_Message):
 
 
 DEPUTY_PREFIX = "deputy-"
-"""Begins the `number` of a standby agent that only watches the head (agent/deputy.py)."""
+"""Begins the `number` of a standby agent that only watches the head (agent/standby.py)."""
 
 
 class StandbyReady(_Message):

@@ -1,6 +1,11 @@
 """Starts a container and performs the handshake with its first process (entrypoint.py).
 
 The runtime's output is copied to stderr. If the entrypoint never connects, the end of that output explains why.
+
+A Podman container must stay within the limits of the job step. Only crun can start one without a cgroup of its own
+(`--cgroups=disabled`). With any OCI runtime the agent can move the container's first process back into its own cgroups,
+before that process forks a rank. Slurm's limits, accounting and signals then apply as they do without a container. If
+the process cannot be moved, the run stops with an error.
 """
 
 from __future__ import annotations
@@ -9,6 +14,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import struct
@@ -17,19 +23,32 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
-from slurm_ft.agent.containers import cgroups
-from slurm_ft.agent.containers.diagnosis import check_compatibility, explain_start_failure
 from slurm_ft.agent.containers.entrypoint import MAX_PACKET_BYTES, collect_info
 from slurm_ft.agent.containers.runtimes import Container
 from slurm_ft.slurm import job_signals
-from slurm_ft.util import secrets
+from slurm_ft.util import procfs, secrets
 from slurm_ft.util.processes import die_with_parent
 from slurm_ft.util.syscalls import ProcessHandle
 
 ENTRYPOINT = str(Path(__file__).with_name("entrypoint.py"))
 OUTPUT_TAIL_CHARS = 4000
 """Characters of the runtime's most recent output to keep for error messages."""
+
+OLDEST_PYTHON = (3, 10)
+
+KNOWN_ERRORS = (
+    (r"(?i)exec format error|architecture .* could not run", "the image is built for another CPU architecture"),
+    (r"(?i)no such image|image not known|could not open image|manifest unknown|unauthorized|initializing source|"
+     r"pinging container registry|failed to import", "cannot load the image: "),
+    (r"python[\w.]*\W.*(not found|no such file)", "the image has no Python under the name used in the command"),
+    (r"oci\.conf|RunTime\w+ never configured", "Slurm's oci.conf does not configure a container runtime"),
+    (r"unrecognized option '--container-image", "Slurm's Pyxis plugin is not installed"),
+    (r"^slurm-ft: ", ""),
+)  # fmt: skip
+"""Patterns in the output of a runtime or the entrypoint, each with an explanation. The matching line is appended to
+an explanation that is empty or ends in a colon."""
 
 
 @dataclass(frozen=True)
@@ -156,7 +175,7 @@ class ContainerProcess:
         """Puts the container under the job step's resource limits. Returns why that has failed, or None."""
         try:
             if self._leaves_cgroup:
-                cgroups.adopt(self.pid)
+                adopt_into_cgroups(self.pid)
         except OSError as error:
             return f"cannot move the container into the job step's cgroup: {error}"
         return None
@@ -191,3 +210,56 @@ class ContainerProcess:
         if self._entrypoint is not None:
             self._entrypoint.close()
         self._process = self._entrypoint = None
+
+
+# --- The job step's cgroups -------------------------------------------------------------------------------------------
+
+
+def adopt_into_cgroups(pid: int) -> None:
+    """Gives a process the cgroups and CPU affinity of the calling process. Raises OSError."""
+    current = procfs.cgroups(pid)
+    for controllers, path in procfs.cgroups(os.getpid()).items():
+        if current.get(controllers) != path:  # a rootless runtime usually cannot leave the step's cgroup
+            (_cgroup_directory(controllers, path) / "cgroup.procs").write_text(str(pid))
+    os.sched_setaffinity(pid, os.sched_getaffinity(0))  # before Linux 6.2, entering a cpuset resets the affinity
+
+
+def _cgroup_directory(controllers: str, path: str) -> Path:
+    """Returns where a cgroup is in the file system. A mount may show only a subtree of its hierarchy."""
+    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        mount, _, source = line.partition(" - ")
+        root, mount_point = mount.split()[3:5]
+        kind, *_, options = source.split()
+        is_v1 = kind == "cgroup" and set(controllers.split(",")) <= set(options.split(","))
+        if (is_v1 if controllers else kind == "cgroup2") and Path(path).is_relative_to(root):
+            return Path(mount_point) / Path(path).relative_to(root)
+    raise FileNotFoundError(f"the cgroup {controllers}:{path} is not mounted")
+
+
+# --- Explaining a failure ---------------------------------------------------------------------------------------------
+
+
+def check_compatibility(container_info: Mapping[str, Any], host_info: Mapping[str, Any]) -> str | None:
+    """Returns why ranks cannot run in a container, or None. Both arguments come from `entrypoint.collect_info`."""
+    version = tuple(container_info["python"])
+    if version < OLDEST_PYTHON:
+        return f"the image's Python is {'.'.join(map(str, version))}, but slurm-ft needs 3.10 or newer"
+    if container_info["files"] == host_info["files"]:
+        return "the command ran outside a container, which happens when Slurm has no oci.conf"
+    if container_info["shm"] != host_info["shm"]:
+        return "the container does not share the host's /dev/shm, which ranks need to communicate"
+    return None
+
+
+def explain_start_failure(output: str, code: int) -> str:
+    """Returns a one-line explanation of a failed container start, given the runtime's output and exit code."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    for pattern, meaning in KNOWN_ERRORS:
+        matches = [line for line in lines if re.search(pattern, line)]
+        if not matches:
+            continue
+        quotes_line = not meaning or meaning.endswith(": ")
+        if quotes_line:
+            return meaning + re.sub(r"^(slurm-ft|Error|FATAL): +", "", matches[0])
+        return meaning
+    return lines[-1] if lines else f"the container runtime exited with code {code}"

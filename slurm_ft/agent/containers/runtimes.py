@@ -8,13 +8,14 @@ The container shares the host's network and /dev/shm. It may have its own PID na
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from slurm_ft.agent.containers import oci_bundle
 from slurm_ft.agent.containers.binds import DEVICES, Bind, check_sources, collect_binds
 from slurm_ft.agent.containers.environ import HOST_ONLY
 from slurm_ft.core.spec import RunSpec
@@ -35,6 +36,8 @@ from slurm_ft.node.rank_command import (
 )
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
+from slurm_ft.util import lookup
+from slurm_ft.util.files import read_json, write_json
 
 PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
 """The executables of each runtime, in order of preference."""
@@ -45,6 +48,11 @@ FABRIC = "/dev/infiniband"
 GPU_FLAGS = {"cuda": ("--nv",)}
 """NVIDIA's user-space driver must match the host's. AMD's is part of the image, and the container has the host's /dev:
 `--rocm` would only put the host's libraries before those of the image."""
+
+BUNDLE_CONFIG = "config.json"
+BUNDLE_ROOT = "rootfs"
+SHARED_NAMESPACES = frozenset({"network", "ipc", "uts"})
+"""Namespaces that the container must share with the host."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +73,7 @@ def choose_runtime(image: str, requested: str, find: Callable[[str], str | None]
     Uses `requested` if set, then the runtime that the image format implies, then the first one installed. Raises
     UsageError if the executable is missing.
     """
-    if not requested and oci_bundle.is_bundle(Path(image)):
+    if not requested and _is_bundle(Path(image)):
         requested = "oci"
     elif not requested and image.endswith(".sqsh"):
         requested = "pyxis"
@@ -92,7 +100,7 @@ def podman_prefix(
 ) -> tuple[str, ...]:
     """Returns the `podman run` prefix.
 
-    The agent moves the container into the job step's cgroups (cgroups.py), so systemd must not manage it. It runs as
+    The agent moves the container into the job step's cgroups (process.py), so systemd must not manage it. It runs as
     the container's root, which maps to the user and so can write to the run folder. It replaces a container of the same
     name left by a power loss or a killed job step.
     """
@@ -156,7 +164,7 @@ def prepare_container(
         if runtime == "pyxis":
             return _job_step_container(spec, paths, host, program, name, pyxis_options(image, binds), environ)
         bundle = paths.containers / name
-        image_environ = oci_bundle.create(Path(image).absolute(), bundle, binds, platform)
+        image_environ = create_bundle(Path(image).absolute(), bundle, binds, platform)
         return _job_step_container(spec, paths, host, program, name, (f"--container={bundle}",), environ, image_environ)
     except (UsageError, OSError) as error:
         return Container(error=getattr(error, "message", str(error)))
@@ -204,3 +212,55 @@ def container_argv(command: Sequence[str], modules: Sequence[str], hooks: bool =
         index = program_index(argv)
         return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, "preload", *argv[index:]]
     return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, IMAGE_PYTHON, hooks)]
+
+
+# --- The OCI bundle for `srun --container`, derived from the user's ---------------------------------------------------
+
+
+def _root_binds(root: Path, target: Path) -> list[Bind]:
+    """Returns the bind mounts that make the directory `target` mirror `root`, and copies top-level symlinks.
+
+    Slurm 22.05 ignores the configured root path and looks inside the bundle, and runtimes reject a symlink there.
+    """
+    target.mkdir(parents=True, exist_ok=True)
+    for link in filter(lookup.is_symlink, root.iterdir()):
+        with contextlib.suppress(FileExistsError):
+            (target / link.name).symlink_to(os.readlink(link))
+    return [Bind(str(path), f"/{path.name}") for path in sorted(root.iterdir()) if not lookup.is_symlink(path)]
+
+
+def adapt_bundle_config(
+    config: Mapping[str, Any], root: Sequence[Bind], binds: Sequence[Bind], platform: str
+) -> dict[str, Any]:
+    """Returns the user's config.json with the host's network and /dev/shm, and `binds` mounted on top of `root`."""
+    linux = dict(config.get("linux", {}))
+    linux["namespaces"] = [entry for entry in linux.get("namespaces", []) if entry.get("type") not in SHARED_NAMESPACES]
+    devices = [Bind(path, path) for path in DEVICES.get(platform, ()) if path.startswith("/")]
+    added = [Bind("/dev/shm", "/dev/shm"), *devices, *binds]
+    targets = {bind.target for bind in added}
+    original = [mount for mount in config.get("mounts", []) if mount.get("destination") not in targets]
+    process = {**config.get("process", {}), "terminal": False, "cwd": "/"}
+    result = {name: value for name, value in config.items() if name != "hostname"}
+    covered = targets | {mount.get("destination") for mount in original}
+    mounts = [*_mounts([bind for bind in root if bind.target not in covered]), *original, *_mounts(added)]
+    return {**result, "root": {"path": BUNDLE_ROOT}, "process": process, "mounts": mounts, "linux": linux}
+
+
+def _mounts(binds: Sequence[Bind]) -> list[dict[str, Any]]:
+    modes = {False: "rw", True: "ro"}
+    return [
+        {"destination": bind.target, "source": bind.source, "type": "none", "options": ["rbind", modes[bind.read_only]]}
+        for bind in binds
+    ]
+
+
+def _is_bundle(directory: Path) -> bool:
+    return lookup.is_file(directory / BUNDLE_CONFIG)
+
+
+def create_bundle(source: Path, target: Path, binds: Sequence[Bind], platform: str) -> dict[str, str]:
+    """Writes an adapted copy of the bundle `source` to `target`. Returns the image's environment variables."""
+    config = read_json(source / BUNDLE_CONFIG)
+    root = _root_binds(source / config.get("root", {}).get("path", BUNDLE_ROOT), target / BUNDLE_ROOT)
+    write_json(target / BUNDLE_CONFIG, adapt_bundle_config(config, root, binds, platform))
+    return dict(item.split("=", 1) for item in config.get("process", {}).get("env", []) if "=" in item)

@@ -9,12 +9,11 @@ from typing import Any
 from slurm_ft.controller.agents import AgentRecord, AgentRegistry
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.checkpoints.collector import Collector
-from slurm_ft.controller.checkpoints.hung_writes import HungWrites
 from slurm_ft.controller.checkpoints.schedule import Schedule
-from slurm_ft.controller.checkpoints.stalled_writes import StalledWrites
+from slurm_ft.controller.checkpoints.stalled_writes import HungWrites, StalledWrites
 from slurm_ft.controller.checkpoints.unverified import UnverifiedCheckpoints
-from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.core.checkpoints import Checkpoint, Index
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec

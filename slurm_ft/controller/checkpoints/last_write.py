@@ -15,9 +15,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from slurm_ft.controller.checkpoints.held_states import Survey, Write, write_patience
-from slurm_ft.controller.checkpoints.keeper_writes import describe
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
-from slurm_ft.controller.checkpoints.write_behind import WriteBehind
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import notes
 from slurm_ft.core.events import Kind

@@ -19,16 +19,15 @@ from typing import TypeVar
 
 from slurm_ft import optional
 from slurm_ft.controller.checkpoints.held_states import Write, write_patience
-from slurm_ft.controller.checkpoints.keeper_writes import describe
-from slurm_ft.controller.checkpoints.write_behind import WriteBehind
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import Spawn
 from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
 

@@ -1,22 +1,85 @@
 """Extends the time for a requested checkpoint while the ranks make progress, as far as the job's time limit allows.
 
 save_budget.py knows that limit, and how much of the time the keepers need. If the ranks have not saved when only that
-much is left, the keepers begin with the last snapshot. stop_times.py computes the deadlines.
+much is left, the keepers begin with the last snapshot.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from slurm_ft.controller.checkpoints.save_budget import MIN_STORE_SECONDS, SaveBudget
-from slurm_ft.controller.checkpoints.stop_times import StopTimes
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME, PendingSave, outcome
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.slurm.views import Preemption
+
+KILL_WAIT = 30.0
+"""Slurm's default for the seconds between SIGTERM and SIGKILL."""
+
+
+@dataclass(frozen=True)
+class _StopTimes:
+    """The deadlines of a stop at one moment, as Unix times. One that does not apply is infinite.
+
+    Attributes:
+        limit: When the run must stop saving in order to requeue itself, if the head knows that.
+    """
+
+    spec: RunSpec
+    state: RunState
+    limit: float | None
+    preemption: Preemption | None
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the run is stopping, and a time limit or a preemption will end its job."""
+        has_deadline = self.preemption is not None or self.limit is not None
+        return bool(self.state.stop) and has_deadline
+
+    @property
+    def requeue_by(self) -> float:
+        """After this, the job may no longer be able to requeue itself.
+
+        Slurm itself requeues a preempted job that takes too long.
+        """
+        must_requeue = self.state.stop_code == EXIT_TRY_AGAIN and self.preemption is None
+        return self._limit_with_grace if must_requeue else math.inf
+
+    @property
+    def latest_extension(self) -> float:
+        """No request may be extended beyond this."""
+        if self.preemption is not None:
+            return self.preemption.grace_ends or math.inf
+        if self.limit is not None:
+            return self.limit
+        # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
+        is_signaled = self.state.stop_code == EXIT_TRY_AGAIN and not self.state.giving_up
+        if is_signaled and backend_of(self.spec.cluster).has_time_limit:
+            return -math.inf
+        return math.inf
+
+    def store_by(self, urgent_since: float | None) -> float:
+        """Returns when the state must be in storage, given when the stop was first seen to be urgent."""
+        if urgent_since is None or not self.is_urgent:
+            return math.inf
+        if self.preemption is None:
+            return self._limit_with_grace
+        grace_ends = self.preemption.grace_ends
+        if grace_ends and grace_ends > urgent_since:
+            return min(self._limit_with_grace, grace_ends)
+        return min(self._limit_with_grace, urgent_since + KILL_WAIT)
+
+    @property
+    def _limit_with_grace(self) -> float:
+        return math.inf if self.limit is None else self.limit + self.spec.policy.stop_grace
 
 
 @dataclass
@@ -38,8 +101,8 @@ class SaveDeadline:
         return self.stopper.supervisor.state
 
     @property
-    def _times(self) -> StopTimes:
-        return StopTimes(self.spec, self._state, self.budget.limit or None, self.stopper.preemption)
+    def _times(self) -> _StopTimes:
+        return _StopTimes(self.spec, self._state, self.budget.limit or None, self.stopper.preemption)
 
     def endangers_requeue(self) -> bool:
         """Returns whether it is so late that the job may no longer be able to requeue itself.

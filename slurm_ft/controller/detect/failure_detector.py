@@ -3,33 +3,36 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Unpack
 
-from slurm_ft.controller.agents import AgentRecord, AgentRegistry
+from slurm_ft.controller.agents import AgentRecord, AgentRegistry, Position
 from slurm_ft.controller.detect.activity import Activities
 from slurm_ft.controller.detect.alerts import Alerts
-from slurm_ft.controller.detect.diverged_ranks import DivergedRanks
 from slurm_ft.controller.detect.evaluations import Evaluations
 from slurm_ft.controller.detect.hang_reports import HangReports
 from slurm_ft.controller.detect.links import LinkMonitor
-from slurm_ft.controller.detect.missing_ranks import MissingRanks
 from slurm_ft.controller.detect.quorum_waits import QuorumWaits
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.save_requests import save_request
 from slurm_ft.controller.training import TrainingTracker
-from slurm_ft.core import nonfinite
+from slurm_ft.core import nonfinite, request_ids
+from slurm_ft.core.decide import LAST_SAVE_TIMEOUT
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.event_data import FailureDetails, RankFailed, StepExited
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
 from slurm_ft.core.hangs import HangDetector
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import Replica, State
+from slurm_ft.core.spec import Policy, RunSpec
+from slurm_ft.core.state import RANKS_RUN, Replica, State
 from slurm_ft.core.stragglers import StragglerDetector
 from slurm_ft.launch.base import Ended
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire import protocol
+from slurm_ft.wire.protocol import Heartbeat
 
 
 class FailureDetector:
@@ -58,7 +61,7 @@ class FailureDetector:
         get_state = supervisor.get_state
         record = supervisor.record
         interval = agents.heartbeat_interval
-        ranks = DivergedRanks(spec.policy, supervisor, agents)
+        ranks = _DivergedRanks(spec.policy, supervisor, agents)
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, get_state, record, ranks)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self.hang_reports = HangReports(paths, supervisor, agents)
@@ -231,3 +234,73 @@ class FailureDetector:
             host = ""  # unknown
         failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, what=message, **extra)
         self._supervisor.record(Kind.RANK_FAILED, replica.id, **failure)
+
+
+class MissingRanks:
+    """Finds the ranks that have no process although no exit was reported, from the count in each heartbeat.
+
+    A rank fails after it has been missing for `timeout` seconds, which must be enough to resend a lost exit report.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._since: dict[Position, tuple[int, float]] = {}  # attempt, and time first missed
+
+    def on_heartbeat(self, replica: Replica, index: int, message: Heartbeat, now: float) -> None:
+        """Applies a heartbeat from an agent whose reports have all arrived."""
+        ranks = message.get("ranks")
+        present = (
+            ranks is None or ranks >= len(_expected_ranks(replica, index)) or message.get("attempt") != replica.attempt
+        )
+        self._update(replica, index, present, now)
+
+    def _update(self, replica: Replica, index: int, present: bool, now: float) -> None:
+        position = replica.id, index
+        if present:
+            self._since.pop(position, None)
+        elif self._since.get(position, (0, 0.0))[0] != replica.attempt:
+            self._since[position] = replica.attempt, now
+
+    def reset_timers(self) -> None:
+        self._since.clear()
+
+    def find(
+        self, replicas: Sequence[Replica], agents: Collection[Position], now: float
+    ) -> Iterator[tuple[Replica, int]]:
+        """Yields each running replica that has a missing rank, with that rank. `agents` are the registered agents."""
+        for replica in replicas:
+            for index in range(len(replica.hosts)) if replica.state in RANKS_RUN else ():
+                position = replica.id, index
+                if replica.hosts[index] in replica.unreachable or not _expected_ranks(replica, index):
+                    continue
+                if position not in agents:
+                    self._update(replica, index, present=False, now=now)
+                attempt, since = self._since.get(position, (0, now))
+                if attempt == replica.attempt and now - since > self._timeout:
+                    del self._since[position]
+                    yield replica, min(_expected_ranks(replica, index))
+                    break
+
+
+def _expected_ranks(replica: Replica, index: int) -> Collection[int]:
+    """Returns the node's ranks that have not exited with code 0."""
+    first = index * replica.ranks_per_host
+    ranks = range(first, first + replica.ranks_per_host)
+    return set(ranks) - replica.done_ranks if replica.done_ranks else ranks
+
+
+@dataclass
+class _DivergedRanks:
+    """Passes the responses of core/divergence.py on to the ranks. Implements its `Ranks`."""
+
+    policy: Policy
+    supervisor: Supervisor
+    agents: AgentRegistry
+
+    def resynchronize(self, replica: Replica) -> None:
+        self.agents.send_to_replica(replica, {"type": "resync"})
+
+    def save_both(self, first: int, second: int, why: str) -> None:
+        request = save_request(self.supervisor.state, why, max(self.policy.save_within, LAST_SAVE_TIMEOUT))
+        request["id"] = request_ids.for_diverged(request["id"], first, second)
+        self.supervisor.record(Kind.SAVE_REQUESTED, **request)

@@ -13,13 +13,13 @@ import os
 from dataclasses import dataclass, field
 
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core import network_faults
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import JobAllocation
 from slurm_ft.launch.slurm.srun_command import step_environment
+from slurm_ft.util.aio import Spawn
 
 PAIR_TIMEOUT = 30.0
 

@@ -19,16 +19,16 @@ limit here. The replica is not left out before the join timeout:
 An evaluation is awaited even longer (evaluations.py), unless the run stops: then it must not delay the checkpoint. Any
 other pause may then take only a share of `save_within`.
 
-Once too few replicas remain after the end of a training, one that still asks for a quorum is ended
-(hopeless_waits.py).
+Once too few replicas remain after the end of a training, one that still asks for a quorum is ended. core/run_end.py
+spares a replica with the final weights. But with uneven data, it may want another step.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from slurm_ft.controller.detect.activity import SKEW, Activities, is_in_ordinary_phase, is_training
-from slurm_ft.controller.detect.hopeless_waits import HopelessWaits
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes
@@ -93,7 +93,7 @@ class QuorumWaits:
         self._min_replicas = policy.min_replicas
         self._stop_wait = STOP_SHARE * policy.save_within
         self._activities = activities
-        self._hopeless = HopelessWaits(policy, supervisor, activities)
+        self._hopeless = _HopelessWaits(policy, supervisor, activities)
 
     def on_heartbeat(self, replica: Replica, index: int, heartbeat: Heartbeat, now: float) -> None:
         """Updates a replica's activity from a heartbeat of its current attempt."""
@@ -228,3 +228,34 @@ class QuorumWaits:
         position = self._training.progress.of(replica.id).position
         note = notes.left_out(f"the training goes on without replica {replica.id}", seconds, position)
         self._supervisor.record(Kind.NOTE, replica.id, **note)
+
+
+class _HopelessWaits:
+    """Fails the replicas that have asked for a quorum for `finish_grace`, although too few remain.
+
+    Arguments named `now` are from time.monotonic().
+    """
+
+    def __init__(self, policy: Policy, supervisor: Supervisor, activities: Activities) -> None:
+        self._supervisor = supervisor
+        self._activities = activities
+        self._min_replicas = policy.min_replicas
+        self._finish_grace = policy.finish_grace
+        self._too_few_since = math.inf
+
+    def check(self, asking: list[int], now: float) -> None:
+        """Judges the replicas that are `asking` for a quorum. Call it only after the end of the training."""
+        state = self._supervisor.state
+        members = sum(not state.replicas[number].has_left for number in state.running)
+        if members >= state.required_replicas(self._min_replicas):
+            return
+        # An earlier wait says nothing, and the heartbeat that reports its end may not have arrived yet.
+        self._too_few_since = min(self._too_few_since, now)
+        for number in asking:
+            replica = state.replicas[number]
+            trains = is_training(replica) and is_in_ordinary_phase(replica)
+            waited = now - max(self._activities.by_replica[number].asked_at, self._too_few_since)
+            if trains and waited >= self._finish_grace:
+                minimum = state.describe_minimum(self._min_replicas)
+                what = f"it wants another sync step, but its peers have finished and {minimum}"
+                self._supervisor.record(Kind.RANK_FAILED, number, attempt=replica.attempt, rank=None, what=what)

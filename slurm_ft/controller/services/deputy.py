@@ -1,4 +1,4 @@
-"""Keeps an agent without ranks on a second node (agent/deputy.py).
+"""Keeps an agent without ranks on a second node (agent/standby.py).
 
 Only agents replace a lost head. A run's only replica may have none on another node, as between two job steps, and all
 of them exit before the keepers' last write. If the head's node failed then, the state would not be stored, and Slurm
@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.standbys import LAUNCH_INTERVAL, MAX_LAUNCHES, Send
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Launcher, StandbyRequest, StepHandle
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import secrets
+from slurm_ft.util.aio import Spawn
 from slurm_ft.wire.protocol import DEPUTY_PREFIX
 
 

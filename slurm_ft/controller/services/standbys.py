@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.decide import is_steady
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
@@ -26,6 +25,7 @@ from slurm_ft.launch.group import StepGroup
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
 from slurm_ft.util import secrets
+from slurm_ft.util.aio import Spawn
 from slurm_ft.wire.protocol import Assign, Command
 
 LAUNCH_INTERVAL = 0.5

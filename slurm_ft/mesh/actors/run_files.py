@@ -9,8 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from slurm_ft.controller.event_writer import CLOSE_TIMEOUT, EventWriter
-from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.recorder import CLOSE_TIMEOUT, EventWriter, Recorder
 from slurm_ft.controller.requests import InjectRequest, consume_flag, consume_injections
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.launch.base import Session

@@ -7,7 +7,7 @@
     report     says "healed" if the state is whole, and otherwise what it lacks
 
 The ranks skip a state only if it proves to be damaged. If training merely fails after a resume, a node may be at fault,
-and only the controller can tell (core/restart_decisions.py).
+and only the controller can tell (core/decide.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Gives up a replica whose restart would not continue the same training. Needs only the standard library.
 
-The agent reports a refusal as a failure with the field `refused`, which core/restart_decisions.py never restarts.
+The agent reports a refusal as a failure with the field `refused`, which core/decide.py never restarts.
 """
 
 from __future__ import annotations

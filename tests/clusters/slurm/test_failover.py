@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.failover import MAX_TRIES
-from slurm_ft.agent.slurm_outage import srun_was_unanswered
+from slurm_ft.agent.failover import MAX_TRIES, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.run_folder import lease

@@ -8,8 +8,7 @@ import subprocess
 from pathlib import Path
 
 from slurm_ft.agent import leftovers
-from slurm_ft.agent.leftovers import AttemptId, Leftover
-from slurm_ft.agent.shared_memory import SharedMemory
+from slurm_ft.agent.leftovers import AttemptId, Leftover, SharedMemory
 from slurm_ft.core.events import Kind
 from tests.processes.local.running import PYTHON, Run
 from tests.support.processes import lives

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import torch
 
 from slurm_ft import env
-from slurm_ft.keeper import rank_requests, server, store
+from slurm_ft.keeper import server, store
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train import notices
 from slurm_ft.train.events import Publisher
@@ -139,7 +139,7 @@ class Job:
         monkeypatch.setattr(snapshot_slots, "COPY_POLL_INTERVAL", 0.01)
         for module in (snapshot_slots, snapshot_store):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=self._time))
-        for module in (rank_requests, store):
+        for module in (server, store):
             monkeypatch.setattr(module, "available_memory", lambda: self.free_memory)
         monkeypatch.setenv(env.RUN, str(cluster.paths.root))
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)

@@ -5,7 +5,7 @@ import pytest
 pytest.importorskip("torchft")
 
 from slurm_ft.core.events import Kind
-from slurm_ft.core.startups import StartupActivity
+from slurm_ft.core.hangs import StartupActivity
 from slurm_ft.train.replicas.optimizer.initial_weights import NOT_COMING
 from slurm_ft.train.runtime import progress
 from tests.simulations.virtual.faults import Strike

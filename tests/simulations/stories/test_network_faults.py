@@ -11,7 +11,7 @@ from slurm_ft import env
 from slurm_ft.controller.detect import network_test
 from slurm_ft.core import link_blame
 from slurm_ft.core.events import Kind
-from slurm_ft.core.startups import StartupActivity
+from slurm_ft.core.hangs import StartupActivity
 from slurm_ft.head import exclusion
 from tests.simulations.virtual import programs
 from tests.simulations.virtual.cluster import running

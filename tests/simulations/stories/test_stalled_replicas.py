@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
-from slurm_ft.agent.finishing import FinishWatch
+from slurm_ft.agent.work_watch import FinishWatch
 from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.notes import Topic

@@ -29,8 +29,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, positions, rank_logs, rank_socket, slow_start, stacks, unattached
-from slurm_ft.controller import event_writer
+from slurm_ft.agent import leftovers, network, positions, rank_logs, rank_socket, unattached, work_watch
+from slurm_ft.controller import recorder
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.health.pairs import PairTester
@@ -188,12 +188,12 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.release, lambda *arguments: []),
         (leftovers.release_for_other_nodes, lambda *arguments: []),
-        (slow_start.sample, lambda roots, answers: slow_start.ProcessSample(net.kernel.now, {}, {})),
+        (work_watch.sample, lambda roots, answers: work_watch.ProcessSample(net.kernel.now, {}, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
         (rank_logs.RankLog, DirectLog),
         (positions.can_answer, lambda pid: False),
-        (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),
+        (positions.dump_stacks, lambda logs: asyncio.sleep(0)),
         (unattached.unattached_processes, lambda root, connected: []),
         (gpus.all_gpus, list),
         (lighthouse.extension_path, lambda: Path("torchft")),
@@ -265,7 +265,7 @@ def virtual_edges(sockets: Sockets, slurm: Slurm, popen: Callable[..., Process])
             for module in (each for each in SOCKET_USERS if name in vars(each)):
                 patch.setattr(module, name, virtual)
         # Default arguments were bound to the real clock on import.
-        patch.setattr(event_writer.EventWriter.__init__, "__defaults__", (time.monotonic,))
+        patch.setattr(recorder.EventWriter.__init__, "__defaults__", (time.monotonic,))
         patch.setattr(sys, "stderr", _Trace(net.kernel))
         log = logging.getLogger("slurm_ft")
         patch.setattr(log, "handlers", [logging.StreamHandler(sys.stderr)])

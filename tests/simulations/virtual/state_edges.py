@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 from pytest import MonkeyPatch
 
-from slurm_ft.keeper import address, pieces, rank_requests, server, store
+from slurm_ft.keeper import address, pieces, server, store
 from slurm_ft.keeper.network import Listener
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import import_hooks, observer, torch_internals
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 PLENTY = 1 << 40
 OTHER_DESCRIPTORS = 2000
 """More than a story opens for files and mappings."""
-FINALIZED = (store.HeldDescriptors, pieces.Piece, rank_requests._OwnedDescriptor)
+FINALIZED = (store.HeldDescriptors, pieces.Piece, server._OwnedDescriptor)
 """The classes that close a descriptor when they are collected."""
 
 
@@ -178,7 +178,7 @@ def _objects(cluster: Cluster, hardware: Hardware, group: Callable[[], distribut
         (address.make_private_directory, nothing),
         (address.check_private_directory, nothing),
         (server.acquire_lock, acquire_lock),
-        (rank_requests._boot_id, lambda: this_process().host),
+        (server._boot_id, lambda: this_process().host),
         (real_timeouts, lambda environ=None: real_timeouts(environ or os.environ)),
         (collectives.replica, replica),
         (torch_internals.default_store, lambda: distributed.Store(group())),

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.agent.exit_reports import ExitReports
+from slurm_ft.agent.attempt import ExitReports
 from slurm_ft.agent.network import PORTS
 from slurm_ft.agent.ranks import Exit
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.leftovers import AttemptId, release, release_for_other_nodes
-from slurm_ft.agent.shared_memory import SharedMemory
+from slurm_ft.agent.leftovers import AttemptId, SharedMemory, release, release_for_other_nodes
 from slurm_ft.run_folder.holdings import RankHoldings
 
 PRELUDE = """

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import slurm_ft
-from slurm_ft.agent.containers.diagnosis import OLDEST_PYTHON
+from slurm_ft.agent.containers.process import OLDEST_PYTHON
 
 IMPORT_ALL = """
 import importlib, importlib.abc, importlib.machinery, pkgutil, sys, types

@@ -168,7 +168,7 @@ def test_process_group_of_a_dead_rank_is_killed(tmp_path: Path) -> None:
 
 
 def test_filter_of_a_successful_command_finishes_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.agent.spawned_task.FILTER_TIMEOUT", 60.0)
+    monkeypatch.setattr("slurm_ft.agent.rank_processes.FILTER_TIMEOUT", 60.0)
     after_exit = "until grep -q zombie /proc/$$/status; do sleep 0.01; done; sleep 0.2"
 
     async def scenario(host: Host) -> None:
@@ -179,7 +179,7 @@ def test_filter_of_a_successful_command_finishes_its_output(tmp_path: Path, monk
 
 
 def test_background_process_of_a_successful_command_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.agent.spawned_task.FILTER_TIMEOUT", 0.1)
+    monkeypatch.setattr("slurm_ft.agent.rank_processes.FILTER_TIMEOUT", 0.1)
 
     async def scenario(host: Host) -> None:
         host.start(f"sleep 60 & echo $! > {tmp_path}/monitor")

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent import stacks
+from slurm_ft.agent import positions
 from slurm_ft.agent.rank_logs import RankLogs
 from tests.support.waiting import TIMEOUT, wait_until
 
 
 async def dump_stacks(paths, program):
     logs = RankLogs()
-    await stacks.dump_stacks({pid: logs.of(path) for pid, path in paths.items()}, program)
+    await positions.dump_stacks({pid: logs.of(path) for pid, path in paths.items()}, program)
     logs.release()
     await logs.flush()
 
@@ -28,7 +28,7 @@ def fake_pyspy(folder: Path, script: str) -> str:
 
 
 def test_stacks_are_appended_to_each_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stacks, "PYSPY_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(positions, "PYSPY_TIMEOUT", TIMEOUT)
     program = fake_pyspy(tmp_path, 'echo "stacks of $3 by $1"')
     logs = {11: tmp_path / "a.log", 12: tmp_path / "b.log"}
     logs[11].write_text("before\n")
@@ -38,7 +38,7 @@ def test_stacks_are_appended_to_each_log(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_the_command_line_stays_out_of_the_log(tmp_path, monkeypatch):
-    monkeypatch.setattr(stacks, "PYSPY_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(positions, "PYSPY_TIMEOUT", TIMEOUT)
     stack = 'Python v3.13.0 (/usr/bin/python)\n\nThread 11 (idle): "MainThread"\n    main (train.py:3)\n'
     (tmp_path / "output").write_text(f"Process 11: python -c 'main()\nkey = 1234' --api-key 5678\n{stack}")
     asyncio.run(dump_stacks({11: tmp_path / "a.log"}, fake_pyspy(tmp_path, f"cat {tmp_path}/output")))
@@ -54,7 +54,7 @@ def test_hung_or_missing_pyspy_is_tolerated(tmp_path: Path, monkeypatch: pytest.
             wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
 
     monkeypatch.setattr(subprocess, "Popen", StartedProcess)
-    monkeypatch.setattr("slurm_ft.agent.stacks.PYSPY_TIMEOUT", 2.0)
+    monkeypatch.setattr("slurm_ft.agent.positions.PYSPY_TIMEOUT", 2.0)
     program = fake_pyspy(tmp_path, f"echo $$ > {tmp_path}/pid; exec sleep 60")
     began = time.monotonic()
     asyncio.run(dump_stacks({os.getpid(): tmp_path / "a.log"}, program))
@@ -88,4 +88,4 @@ READS = worker("S", ("/lib/python3.11/socket.py", "recv"), ("/home/me/data.py", 
     ],
 )
 def test_workers_that_are_not_idle_are_described(dump, expected):
-    assert stacks.describe_workers(dump) == expected
+    assert positions.describe_workers(dump) == expected

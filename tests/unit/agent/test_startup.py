@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from slurm_ft.agent.slow_start import ProcessSample, has_worked, sample
+from slurm_ft.agent.work_watch import ProcessSample, has_worked, sample
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress

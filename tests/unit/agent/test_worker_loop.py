@@ -1,4 +1,4 @@
-from slurm_ft.agent.worker_loop import WorkerLoopWatch
+from slurm_ft.agent.attempt import WorkerLoopWatch
 from slurm_ft.core.spec import Policy
 
 

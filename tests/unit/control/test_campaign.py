@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from slurm_ft.control.campaign import InjectionResult, run_campaign
+from slurm_ft.control.campaign import InjectionResult, PlannedFault, run_campaign
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.faults.planning import PlannedFault
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
 from tests.support.histories import History, write_run

@@ -10,13 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.checkpoints import NodeCheckpoints
-from slurm_ft.controller.checkpoints import deletion
+from slurm_ft.controller.checkpoints import retention
 from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.checkpoints.collector import Collector
-from slurm_ft.controller.checkpoints.deletion import delete
-from slurm_ft.controller.checkpoints.hung_writes import HungWrites
-from slurm_ft.controller.checkpoints.retention import expired
+from slurm_ft.controller.checkpoints.retention import delete_files, expired
 from slurm_ft.controller.checkpoints.schedule import Schedule
+from slurm_ft.controller.checkpoints.stalled_writes import HungWrites
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.save_interval import parse_interval
@@ -317,15 +316,15 @@ def test_folder_that_is_more_than_the_checkpoint_stays(tmp_path, case):
     }
     needed = {"holds kept": [str(tmp_path / "link" / "weights")], "inside kept": [str(folder.parent)]}
     run = folder / "run" if case == "holds run" else tmp_path
-    assert delete([replace(checkpoint, **changes.get(case, {}))], needed.get(case, []), run)
+    assert delete_files([replace(checkpoint, **changes.get(case, {}))], needed.get(case, []), run)
     assert (folder / "weights").exists()
-    assert not delete([checkpoint], [], tmp_path) and not folder.exists()
+    assert not delete_files([checkpoint], [], tmp_path) and not folder.exists()
 
 
 def test_only_the_files_of_a_dcp_checkpoint_are_deleted(tmp_path):
     checkpoint = written(tmp_path / "step", ".metadata", "__0_0.distcp", "rank-0.pt")
     stored = Event(checkpoint.t, Kind.CHECKPOINT_ENDED, 0, {"files": checkpoint.files, "dcp": True})
-    assert not delete([Checkpoint.of(stored)], [], tmp_path)
+    assert not delete_files([Checkpoint.of(stored)], [], tmp_path)
     assert [file.name for file in (tmp_path / "step").iterdir()] == ["rank-0.pt"]
 
 
@@ -364,7 +363,7 @@ def test_hard_link_does_not_keep_a_checkpoint_from_being_deleted(tmp_path):
     file = tmp_path / "old" / "model.pt"
     os.utime(file, (checkpoint.t, checkpoint.t))
     os.link(file, tmp_path / "preserved")
-    assert deletion._objection(tmp_path / "old", checkpoint, set(), set()) is None
+    assert retention._objection(tmp_path / "old", checkpoint, set(), set()) is None
 
 
 def test_hung_background_write_restarts_its_replica_and_the_next_gets_twice_the_time():

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.agent.outbox import Outbox
-from slurm_ft.controller.deliveries import Deliveries, Verdict
+from slurm_ft.controller.agents import Deliveries, Verdict
 from slurm_ft.core.events import Event, Kind
 
 AGENT = (3, 1, 0)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.event_writer import STALLED_AFTER, EventWriter
+from slurm_ft.controller.recorder import STALLED_AFTER, EventWriter
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.run_folder.event_log import EventLog, read
 from tests.support.waiting import wait_until

@@ -4,8 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.controller.checkpoints.final_election import REPORT_LAG
-from slurm_ft.controller.checkpoints.final_save import FinalSaves
+from slurm_ft.controller.checkpoints.final_save import REPORT_LAG, FinalSaves
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from slurm_ft.controller.detect import host_probe
-from slurm_ft.controller.detect.host_probe import HostProber
+from slurm_ft.controller.detect import liveness
+from slurm_ft.controller.detect.liveness import HostProber
 
 
 def test_node_is_unreachable_only_if_it_responded_before(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -16,7 +16,7 @@ def test_node_is_unreachable_only_if_it_responded_before(monkeypatch: pytest.Mon
     async def answers(address: str) -> bool:
         return reachable[address]
 
-    monkeypatch.setattr(host_probe, "_responds", answers)
+    monkeypatch.setattr(liveness, "_responds", answers)
 
     async def scenario() -> None:
         tasks = list[asyncio.Task[None]]()
@@ -40,4 +40,4 @@ def test_node_is_unreachable_only_if_it_responded_before(monkeypatch: pytest.Mon
 
 
 def test_localhost_responds_to_a_probe() -> None:
-    assert asyncio.run(host_probe._responds("127.0.0.1"))
+    assert asyncio.run(liveness._responds("127.0.0.1"))

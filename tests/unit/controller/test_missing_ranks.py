@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.controller.detect.missing_ranks import MissingRanks
+from slurm_ft.controller.detect.failure_detector import MissingRanks
 from slurm_ft.core.state import Replica, State
 
 RUNNING = Replica(0, ("a", "b"), 2, State.TRAINING, attempt=3, step=1, pid=1)

@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from slurm_ft.controller.dispatch import is_out_of_sync
 from slurm_ft.core.actions import ClearRanks, EndRun, EndStep, LaunchStep, SaveAndStop, StartRanks, TakeSpare
-from slurm_ft.core.decide import decide, explain, is_steady
+from slurm_ft.core.decide import decide, explain, is_steady, restart_due
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.known_errors import STORAGE
 from slurm_ft.core.replica_transitions import TRANSITIONS
-from slurm_ft.core.restart_decisions import due
 from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Outage, Replica, RunState, State
@@ -279,11 +278,11 @@ def test_a_stop_ends_every_replica_whatever_it_is_doing(state: State) -> None:
     ("streak", "seconds"), [(0, 0.0), (1, 0.0), (2, 1.0), (3, 2.0), (4, 4.0), (6, 16.0), (7, 30.0), (5000, 30.0)]
 )
 def test_backoff_doubles_up_to_the_maximum(streak: int, seconds: float) -> None:
-    assert due(in_state(S.READY, failure=CRASH, streak=streak), POLICY) == 100.0 + seconds
+    assert restart_due(in_state(S.READY, failure=CRASH, streak=streak), POLICY) == 100.0 + seconds
 
 
 def test_restart_is_not_due_before_the_replica_is_ready() -> None:
-    assert due(replace(in_state(S.READY, failure=CRASH, streak=2), since=140.0), POLICY) == 140.0
+    assert restart_due(replace(in_state(S.READY, failure=CRASH, streak=2), since=140.0), POLICY) == 140.0
 
 
 @given(st.lists(st.floats(0, 1000)), st.floats(0, 1000), st.floats(1, 1000))

@@ -7,10 +7,9 @@ from dataclasses import replace
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.hangs import HangDetector, stuck_at_start
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.saves import PendingSave
-from slurm_ft.core.startup_hangs import stuck_at_start
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import GRACE_FACTOR, startup_limit

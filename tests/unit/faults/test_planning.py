@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from slurm_ft.control.campaign import PlannedFault, choose_target, schedule_faults
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
-from slurm_ft.faults.planning import PlannedFault, choose_target, schedule_faults
 
 KINDS = st.sampled_from([name for name in FAULTS if name != "exit"] + ["exit:3"])
 FRACTION = st.floats(0, 1, exclude_max=True)

@@ -24,7 +24,7 @@ from slurm_ft.keeper.memory_format import (
 )
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.keeper.protocol import TRAINING, VERSION, KeeperRefused
-from slurm_ft.keeper.rank_requests import handle_request
+from slurm_ft.keeper.server import handle_request
 from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.run_folder.paths import RunPaths
 

@@ -18,7 +18,7 @@ from slurm_ft.keeper import held_copies, neighbor_choice, network, sending
 from slurm_ft.keeper.memory_format import PAGE
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, host_groups, rank_neighbors, switch_of
 from slurm_ft.keeper.protocol import VERSION
-from slurm_ft.keeper.rank_requests import handle_request
+from slurm_ft.keeper.server import handle_request
 from slurm_ft.run_folder.paths import RunPaths
 from tests.support.waiting import wait_until
 from tests.unit.keeper.nodes import BANK, NAME, PARTS, SECONDS, Gate, Host, refuse

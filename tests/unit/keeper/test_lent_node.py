@@ -4,7 +4,7 @@ import os
 import subprocess
 
 from slurm_ft.keeper.protocol import TRAINING, VERSION
-from slurm_ft.keeper.rank_requests import handle_request
+from slurm_ft.keeper.server import handle_request
 from slurm_ft.keeper.store import MemoryStore
 
 

@@ -24,8 +24,7 @@ from slurm_ft.keeper import store as storage
 from slurm_ft.keeper.address import check_private_directory, make_private_directory, socket_path
 from slurm_ft.keeper.client import KeeperClient, KeeperEntry
 from slurm_ft.keeper.protocol import PACKET_BYTES, TRAINING, KeeperRefused, Room, close_all, receive
-from slurm_ft.keeper.rank_requests import handle_request
-from slurm_ft.keeper.server import sigterm_handler
+from slurm_ft.keeper.server import handle_request, sigterm_handler
 from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent

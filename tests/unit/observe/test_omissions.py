@@ -1,6 +1,6 @@
 """What the job log leaves out of a rank's output, and what the agent reads from the stacks there."""
 
-from slurm_ft.agent.stacks import place_in
+from slurm_ft.agent.positions import place_in
 from slurm_ft.observe.rank_output import Omissions
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 

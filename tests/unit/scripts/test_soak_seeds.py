@@ -2,7 +2,7 @@
 
 from model_soak.campaign import PROGRAMS, SNAPSHOTS
 
-from slurm_ft.faults.planning import schedule_faults
+from slurm_ft.control.campaign import schedule_faults
 from tests.gpus.native.toolchain import ROOT, load_file
 
 soak_seeds = load_file(ROOT / "scripts" / "dev" / "soak_seeds", "soak_seeds")

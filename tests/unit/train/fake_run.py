@@ -5,7 +5,7 @@ import sys
 
 from slurm_ft import env
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.head import folder as head_folder
+from slurm_ft.head import session
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
@@ -86,7 +86,7 @@ class FakeRun:
         self.monkeypatch.setenv("SLURM_JOB_ID", job_id)
         self.monkeypatch.setenv("SLURM_RESTART_COUNT", str(requeues))
         self.spec = RunSpec("r", ReplicaSpec(command, **replica), force_resume=force)
-        head_folder._record_submission(self.paths, self.spec, HeadLocation(job_id, ("a",), "a", "a"), self.jobs)
+        session._record_submission(self.paths, self.spec, HeadLocation(job_id, ("a",), "a", "a"), self.jobs)
         self.restart()
 
     def restart(self, by_user=False):

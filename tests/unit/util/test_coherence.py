@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.checkpoints.deletion import delete
-from slurm_ft.controller.checkpoints.retention import _without_metadata
+from slurm_ft.controller.checkpoints.retention import _without_metadata, delete_files
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.health.peers import wait_for_endpoints
 from slurm_ft.observe import liveness
@@ -103,7 +102,7 @@ def test_retention_allows_for_the_servers_clock(tmp_path, monkeypatch, ahead, ha
     file = tmp_path / "step-1"
     since = time.time() + 60 * has_older_file
     file.touch()
-    delete([Checkpoint(1, str(file), since + 30, since=since, files=(str(file),))], [], tmp_path)
+    delete_files([Checkpoint(1, str(file), since + 30, since=since, files=(str(file),))], [], tmp_path)
     assert file.exists() is has_older_file
 
 

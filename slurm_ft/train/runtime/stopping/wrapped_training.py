@@ -1,6 +1,6 @@
 """Reports the start and the success of a training whose wrapper may hide its exit code.
 
-The agent's side is agent/wrapped_trainings.py. Needs only the standard library.
+The agent's side is agent/attempt.py. Needs only the standard library.
 """
 
 from __future__ import annotations

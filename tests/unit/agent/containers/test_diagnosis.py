@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from slurm_ft.agent.containers.diagnosis import check_compatibility, explain_start_failure
+from slurm_ft.agent.containers.process import check_compatibility, explain_start_failure
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent.containers.diagnosis import explain_start_failure
 from slurm_ft.agent.containers.probe import probe_container
-from slurm_ft.agent.containers.process import ENTRYPOINT
+from slurm_ft.agent.containers.process import ENTRYPOINT, explain_start_failure
 from slurm_ft.agent.containers.runtimes import Container
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks

@@ -11,8 +11,7 @@ from click.testing import CliRunner
 import slurm_ft
 from slurm_ft.agent.containers import runtimes
 from slurm_ft.agent.containers.binds import Bind, collect_binds
-from slurm_ft.agent.containers.oci_bundle import adapt_config
-from slurm_ft.agent.containers.runtimes import choose_runtime, prepare_container, pyxis_options
+from slurm_ft.agent.containers.runtimes import adapt_bundle_config, choose_runtime, prepare_container, pyxis_options
 from slurm_ft.cli import cli
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, UsageError
@@ -79,7 +78,7 @@ def test_bundle_shares_network_and_shm() -> None:
         "mounts": [{"destination": "/dev/shm", "type": "tmpfs"}, {"destination": "/proc", "type": "proc"}],
         "linux": {"namespaces": [{"type": name} for name in ("pid", "network", "ipc", "uts", "mount")]},
     }
-    adapted = adapt_config(own, [Bind("/images/b/usr", "/usr")], BINDS, "rocm")
+    adapted = adapt_bundle_config(own, [Bind("/images/b/usr", "/usr")], BINDS, "rocm")
     assert adapted["root"] == {"path": "rootfs"} and adapted["mounts"][0]["source"] == "/images/b/usr"
     assert [each["type"] for each in adapted["linux"]["namespaces"]] == ["pid", "mount"]
     assert "hostname" not in adapted and adapted["process"]["env"] == ["PATH=/opt/bin"]

@@ -1,6 +1,11 @@
-"""Tells a slow start from a stuck one, by whether the node's ranks and their children do any work.
+"""Tells whether a node's ranks and their children do any work, before their first step and after their last.
 
-In doubt they count as working: ending a healthy start loses more than waiting for a stuck one.
+In doubt, starting ranks count as working: ending a healthy start loses more than waiting for a stuck one.
+
+A rank may also work after its peers, such as rank 0 when it exports the model. It outlives them once another rank of
+its replica has exited with code 0, or another torchft replica has finished. Reading, writing and computing count as
+work, also in child processes. Spinning in a collective does not. TCP traffic counts only above the rate of heartbeats.
+With torchft or in a mesh, that minimum applies to all writes.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.agent.rank_socket import RankSocket
+from slurm_ft.agent.ranks import Ranks
 from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.wire.protocol import Startup
@@ -54,7 +60,7 @@ def sample(roots: Collection[int], answers: dict[int, Activity]) -> ProcessSampl
     return ProcessSample(time.monotonic(), processes, answers)
 
 
-def sampling_interval(timeout: float) -> float:
+def _sampling_interval(timeout: float) -> float:
     return min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
 
 
@@ -136,7 +142,7 @@ class StartupWatch:
         sends_heartbeats: Callable[[], bool] = lambda: False,
     ) -> None:
         self._timeout = timeout
-        self._interval = sampling_interval(timeout)
+        self._interval = _sampling_interval(timeout)
         self._pids = pids
         self._is_starting = is_starting
         self._has_trained = has_trained
@@ -178,3 +184,31 @@ class StartupWatch:
                 self._socket.broadcast({"type": "check_activity"})
                 self.status = {"slow": is_slow, "idle": idle if current.processes else None}
         self.status = None
+
+
+class FinishWatch:
+    """Watches the remaining ranks of one attempt on this node.
+
+    Attributes:
+        works: Whether a rank has lately done I/O, or has computed outside of a collective.
+        sends_heartbeats: Whether the ranks write even when they hang.
+    """
+
+    def __init__(self, socket: RankSocket, ranks: Callable[[], Ranks], sends_heartbeats: bool) -> None:
+        self._socket = socket
+        self._ranks = ranks
+        self.is_started = False
+        self.works = False
+        self.sends_heartbeats = sends_heartbeats
+
+    async def run(self, timeout: float, is_current: Callable[[], bool]) -> None:
+        previous: ProcessSample | None = None
+        with contextlib.closing(IOThread("finishing")) as proc:
+            while is_current() and (roots := list(self._ranks().command_pids.values())):
+                current = await proc.do(partial(sample, roots, dict(self._socket.activity)))
+                idle_write_rate = HEARTBEAT_BYTES_PER_SECOND if self.sends_heartbeats else 0
+                self.works = previous is not None and has_worked(previous, current, idle_write_rate)
+                previous = current
+                self._socket.broadcast({"type": "check_activity"})
+                await asyncio.sleep(_sampling_interval(timeout))
+        self.works = False

@@ -47,11 +47,6 @@ class BatchPlan:
         self._member = info.replica
         self._members = info.replicas
 
-    @property
-    def member(self) -> int:
-        """This replica's index in the last quorum."""
-        return self._member
-
     def set_quorum(self, member: int, members: int) -> None:
         """Records this replica's index in a new quorum, and that quorum's size."""
         self._member = member

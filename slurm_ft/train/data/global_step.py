@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 from slurm_ft.train.data.batch_plan import BatchPlan
 from slurm_ft.train.data.micro_batches import MicroBatches, Order
 from slurm_ft.train.patches.torch_internals import has_captured_cuda_graph
-from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
-from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows
+from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
 from slurm_ft.train.replicas.optimizer.cuda_graphs import copy_gradients
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource
+from slurm_ft.train.replicas.step_protocol import divide_batch
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication.collectives import replica
 from slurm_ft.train.state.buffers import StepBuffers
@@ -59,10 +59,6 @@ class _NonFiniteTries:
             self.was_in_replica = True
         if source is NonFiniteSource.IN_RANK:
             self.was_in_rank = True
-
-    def merge(self, rejections_of_members: Iterable[int]) -> None:
-        """Adopts the highest count in the quorum, so that all members judge the data alike."""
-        self.rejections = max(rejections_of_members)
 
     def on_other_step(self) -> None:
         """Forgets the rejections after a heal to another step, which has other data."""
@@ -169,17 +165,15 @@ class GlobalStep:
     def _take_over(self) -> Generator[Any, None, _Division]:
         """Divides the micro-batches among the members of a new quorum, and computes those that this replica lacks."""
         sync = self._sync
-        count = self._plan.count()
         own = MemberStatus(self._ability(), frozenset(self._held))
-        rows = gather_rows(sync.manager, [self._nonfinite.rejections, *own.row(count)], sync.state.device())
-        if failed_in_any_rank(sync.manager, replica()):
+        count = self._plan.count()
+        division = divide_batch(sync.manager, replica(), sync.state.device(), own, count, self._nonfinite.rejections)
+        if division is None:
             return _Division.FAILED
-        self._nonfinite.merge(int(row[0]) for row in rows)
-        shares = assign([MemberStatus.from_row(row[1:]) for row in rows], count)
-        if shares is None:
-            sync.manager.reject("no replica is ready to compute this step")
+        share = division.share
+        self._nonfinite.rejections = division.rejections  # so that all members judge the data alike
+        if share is None:
             return _Division.HOPELESS if sync.jumped else _Division.FAILED
-        share = shares[self._plan.member]
         if not self._held <= share:
             self._drop_gradients()
         if not self._nonfinite.has_bad_data:

@@ -86,19 +86,6 @@ def sum_across(manager: Manager, tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def own_row(manager: Manager, row: Sequence[float], device: torch.device) -> torch.Tensor:
-    """Returns a table with zeros for each member of the quorum, and `row` for this one. Its sum gathers the rows."""
-    quorum = manager.last_quorum
-    table = torch.zeros(quorum.replica_world_size, len(row), dtype=torch.float64)
-    table[quorum.replica_rank] = torch.tensor(row, dtype=torch.float64)
-    return table.to(device)
-
-
-def gather_rows(manager: Manager, row: Sequence[float], device: torch.device) -> list[list[float]]:
-    """Returns the rows of all members, in the order of the quorum."""
-    return list(sum_across(manager, own_row(manager, row, device)).tolist())
-
-
 def gather_bytes(manager: Manager, own: bytes, index: int, sizes: Sequence[int], device: torch.device) -> list[bytes]:
     """Returns parts of the given `sizes`, which must be equal in all members. This one supplies the part `index`.
 

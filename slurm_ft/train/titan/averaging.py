@@ -1,20 +1,13 @@
 """Averages the gradients of `titan --mode per-step` across replicas, in place, with one bucket per FSDP unit.
 
-Every member reduces every bucket once and in the same order, with zeros for gradients that it lacks. So the members
-launch the same all-reduces whatever their passes have done, and each decides by itself when to launch the next.
-
-In an overlapped step, a bucket starts as soon as FSDP has added to its gradients as often as in earlier steps,
-which is in the last pass. If the model's use of a unit depends on the data, that guess can be wrong. A gradient that
-comes too late then costs a repetition of the step, once: from then on, its bucket waits for the end of the passes.
+A gradient that comes after its bucket has started (replicas/overlap.py) costs a repetition of the step. That happens
+once: a bucket whose counts have ever varied waits for the end of the passes.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from functools import partial
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -22,47 +15,20 @@ from torch.distributed.tensor import DTensor
 from slurm_ft.train.patches.foreach import copy_all, multiply_all
 from slurm_ft.train.replicas.collectives import buckets, unflatten
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer.gradients import gradient_dtype, zero_gradient
-from slurm_ft.train.replicas.streams import SideStream
+from slurm_ft.train.replicas.overlap import Bucket, BucketReducer, Counts, gradient_dtype, zero_gradient
 from slurm_ft.train.state.shards import local_shard
 
 MAX_ELEMENTS = 32 << 20
 """A larger bucket takes several all-reduces, which bounds the copies. A layer of Llama 3 8B on eight GPUs fits."""
-NEVER = 1 << 30
-"""The arrival of a bucket that cannot start early. It sorts behind all others, even in a sum over the members."""
 
 
-@dataclass(eq=False)
-class _Bucket:
-    """Parameters whose gradients are reduced together.
-
-    Attributes:
-        expected: How many gradients it has received in a step, by the step's number of passes.
-        is_regular: Whether that count has always been the same.
-        count: How many it has received in this step.
-        arrival: How many gradients of all buckets have preceded its last one in this step.
-    """
-
-    parameters: list[torch.Tensor]
-    expected: dict[int, int] = field(default_factory=dict)
-    is_regular: bool = True
-    count: int = 0
-    arrival: int = NEVER
-
-    def is_complete(self, passes: int) -> bool:
-        """Returns whether all its gradients have arrived. That is never known outside FSDP, where none is counted."""
-        return self.is_regular and self.count > 0 and self.count == self.expected.get(passes)
-
-
-class GradientAverager:
-    """Runs the all-reduces of a step's gradients.
+class GradientAverager(BucketReducer):
+    """Replaces the gradients by their average.
 
     `units` are the parameters that FSDP reduces together. Only those can start during a pass.
 
     Attributes:
-        parameters: The parameters whose gradients are averaged.
         own_norms: In an overlapped step, the norm of what this rank has added to each all-reduce.
-        missed_a_gradient: Whether a gradient came after its bucket had started, so that the average is wrong.
     """
 
     def __init__(
@@ -72,74 +38,53 @@ class GradientAverager:
         parameters: Sequence[torch.Tensor],
         units: Iterable[Sequence[torch.Tensor]],
     ) -> None:
-        self._manager = manager
-        self._device = device
-        self.parameters = parameters
-        self._stream = SideStream(device)
+        super().__init__(manager, device)
+        self.parameters = list(parameters)
         remaining = set(parameters)
-        self._buckets: list[_Bucket] = []
+        hook = self._hook()
         for unit in units:
             trainable = [parameter for parameter in unit if parameter in remaining and parameter.requires_grad]
-            self._buckets += _buckets_of(trainable)
             remaining.difference_update(trainable)
+            self._add_by_dtype(trainable)
+            for parameter in trainable:
+                parameter.register_post_accumulate_grad_hook(hook)
         self.can_overlap = bool(self._buckets)
-        for bucket in self._buckets:
-            for parameter in bucket.parameters:
-                parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, bucket))
-        self._buckets += _buckets_of(parameter for parameter in parameters if parameter in remaining)
-        self._order = self._buckets
+        self._add_by_dtype(parameter for parameter in parameters if parameter in remaining)
+        self._usual_counts: dict[int, Counts] = {}  # by the number of passes
         self._scratch: torch.Tensor | None = None
         self.begin()
 
+    def _add_by_dtype(self, parameters: Iterable[torch.Tensor]) -> None:
+        by_dtype = defaultdict(list)
+        for parameter in parameters:
+            by_dtype[gradient_dtype(parameter)].append(parameter)
+        for each in by_dtype.values():
+            self._add(Bucket(each))
+
     def begin(self, overlapped_passes: int = 0) -> None:
-        """Begins a step. All members must overlap it, with the same `reorder` before, or none."""
+        """Begins a try. All members must overlap it, or none."""
         self._passes = overlapped_passes
-        self._is_overlapped = overlapped_passes > 0
-        if not self._is_overlapped:  # a new member cannot know the order
-            self._order = self._buckets
-        self._started: set[_Bucket] = set()
-        self._gradients = itertools.count()
+        self._started = set()
         self._unused: set[torch.Tensor] = set()
         self.own_norms: list[torch.Tensor] = []
-        self.missed_a_gradient = False
-        for bucket in self._buckets:
-            bucket.count = 0
-            bucket.arrival = NEVER
-
-    def _on_gradient(self, bucket: _Bucket, parameter: torch.Tensor) -> None:
-        """Counts a gradient, and starts the buckets that are next in the order and complete.
-
-        FSDP calls it in autograd's thread, in the stream that has added the gradient to the parameter's shard.
-        """
-        if not self._is_overlapped:
-            return
-        bucket.count += 1
-        bucket.arrival = next(self._gradients)
-        self.missed_a_gradient |= bucket in self._started
-        for waiting in self._order[len(self._started) :]:
-            if not waiting.is_complete(self._passes):
-                break
-            self._start(waiting)
+        self.is_outdated = False
+        self._count_gradients(self._usual_counts.get(overlapped_passes))
 
     def finish(self) -> None:
-        """Starts the remaining buckets, and makes the current stream wait for all. Call it after the passes."""
-        for bucket in self._order[len(self._started) :]:
-            self._start(bucket)
+        self._stop_counting()
+        self._start_remaining()
         self._stream.join()
         self._scratch = None
-        if self._is_overlapped:
+        if self._passes:
+            usual = self._usual_counts.setdefault(self._passes, self._counts.copy())
             for bucket in self._buckets:
-                usual_count = bucket.expected.setdefault(self._passes, bucket.count)
-                bucket.is_regular &= bucket.count == usual_count
+                bucket.may_start_early &= all(self._counts[each] == usual[each] for each in bucket.parameters)
 
-    def _start(self, bucket: _Bucket) -> None:
-        self._started.add(bucket)
+    def _start(self, bucket: Bucket, is_early: bool) -> None:
         self._unused.update(parameter for parameter in bucket.parameters if parameter.grad is None)
         pieces = [piece for parameter in bucket.parameters for piece in _pieces(_gradient_shard(parameter))]
-        self._stream.follow()
-        with self._stream.active():
-            for indices in buckets(pieces, MAX_ELEMENTS * pieces[0].element_size()):
-                self._average([pieces[index] for index in indices])
+        for indices in buckets(pieces, MAX_ELEMENTS * pieces[0].element_size()):
+            self._average([pieces[index] for index in indices])
 
     def _average(self, pieces: Sequence[torch.Tensor]) -> None:
         wire_dtype = torch.promote_types(pieces[0].dtype, torch.float32)  # as FSDP reduces them
@@ -155,7 +100,7 @@ class GradientAverager:
         copy_all(pieces, copies)
 
     def _all_reduce(self, flat: torch.Tensor) -> None:
-        if self._is_overlapped:
+        if self._passes:
             self.own_norms.append(torch.linalg.vector_norm(flat))
         self._manager.allreduce(flat).wait()
 
@@ -176,7 +121,6 @@ class GradientAverager:
             multiply_all(shards, factor)
 
     def used(self) -> list[bool]:
-        """Returns for each parameter whether this replica's passes have given it a gradient."""
         return [parameter.grad is not None and parameter not in self._unused for parameter in self.parameters]
 
     def drop_unused(self, users: Sequence[float]) -> None:
@@ -184,22 +128,6 @@ class GradientAverager:
         for parameter, count in zip(self.parameters, users, strict=True):
             if not count:
                 parameter.grad = None
-
-    def arrivals(self) -> list[int]:
-        """Returns for each bucket how late it has been complete in this step."""
-        return [bucket.arrival if bucket.is_regular else NEVER for bucket in self._buckets]
-
-    def reorder(self, arrivals: Sequence[float]) -> None:
-        """Orders the buckets of the next step by the sum of all members' `arrivals`."""
-        self._order = [self._buckets[index] for index in sorted(range(len(arrivals)), key=arrivals.__getitem__)]
-
-
-def _buckets_of(parameters: Iterable[torch.Tensor]) -> list[_Bucket]:
-    """Returns one bucket for each dtype of their gradients."""
-    by_dtype = defaultdict(list)
-    for parameter in parameters:
-        by_dtype[gradient_dtype(parameter)].append(parameter)
-    return [_Bucket(each) for each in by_dtype.values()]
 
 
 def _pieces(shard: torch.Tensor) -> Sequence[torch.Tensor]:

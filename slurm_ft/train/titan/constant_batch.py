@@ -5,7 +5,7 @@ overlap then runs in rounds, until each micro-batch is in exactly one finite gra
 
 1. Each member computes the micro-batches of its share that are not in its gradient yet.
 2. It drops its whole gradient if that is not finite.
-3. A tally (step_parts.py) counts the members that hold each micro-batch.
+3. A tally (replicas/step_protocol.py) counts the members that hold each micro-batch.
 4. Unless all counts are 1, the members divide the missing micro-batches.
 
 Unless the config sets its size, the global batch is one micro-batch per data-parallel rank of the first job. Replicas
@@ -16,6 +16,7 @@ beyond the number of micro-batches have no work. A failed step is repeated on th
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, cast
@@ -23,30 +24,36 @@ from typing import Any, cast
 import torch
 
 from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, MemberStatus, assign
-from slurm_ft.train.replicas.collectives import failed_in_any_rank, gather_rows, sum_across
+from slurm_ft.train.replicas.collectives import sum_across
+from slurm_ft.train.replicas.step_protocol import StepProtocol, Tally, divide_batch
 from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.state.rng import seed_all
 from slurm_ft.train.titan.data import MicroBatchLoader
-from slurm_ft.train.titan.step_parts import StepParts, Totals
+from slurm_ft.train.titan.local_step import LocalStep
+from slurm_ft.train.titan.replica import TitanReplica
+from slurm_ft.train.titan.sync import SyncManager
+from slurm_ft.train.titan.workload import OwnGradient, Workload
 
 Share = set[int]
 """The numbers of some micro-batches of the global batch."""
 
 
-class ConstantBatch:
-    """The `Workload` in which the members of the quorum compute the whole global batch.
+class ConstantBatch(Workload):
+    """The members of the quorum compute the whole global batch.
 
     A replica's weight in the average is its number of unmasked tokens, in units of a full micro-batch.
     """
 
-    def __init__(self, parts: StepParts) -> None:
-        self._trainer = parts.trainer
-        self._manager = parts.manager
-        self._local = parts.local
-        self._members = parts.members
-        self._gradient = parts.gradient
-        self._tally = parts.tally
-        self._data = cast(MicroBatchLoader, parts.trainer.dataloader)
+    def __init__(
+        self,
+        trainer: TitanReplica,
+        manager: SyncManager,
+        local: LocalStep,
+        protocol: StepProtocol,
+        gradient: OwnGradient,
+    ) -> None:
+        super().__init__(trainer, manager, local, protocol, gradient)
+        self._data = cast(MicroBatchLoader, trainer.dataloader)
         self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage
         self._full_tokens = self._data.batch_tokens * self._data.batches_each
         report_exact_data()
@@ -68,7 +75,7 @@ class ConstantBatch:
         total_weight = sum_across(self._manager, own_weight.reshape(1).clone())[0]
         return (self._manager.num_participants() / total_weight).float()
 
-    def compute(self, batches: Iterator[Any]) -> Totals | None:
+    def compute(self, batches: Iterator[Any]) -> Tally | None:
         """Runs the rounds. Returns the last tally, or None if the step has failed."""
         share: Share | None = self._take_first_share()
         held: Share = set()  # exactly the micro-batches that are in this replica's gradient
@@ -77,34 +84,35 @@ class ConstantBatch:
             self._compute_share(batches, share, held)
             is_finite = self._gradient.check()
             held = share if is_finite else set()
-            totals = self._tally.run(is_finite, [number in held for number in range(self._data.micro_batches)])
-            if totals is None:
+            tally = self._tally_in_all_ranks(is_finite, [number in held for number in range(self._data.micro_batches)])
+            if tally is None:
                 return None
-            if all(holders == 1 for holders in totals.extra):
-                return totals
-            if totals.nonfinite:
+            _, _, *holders = map(sum, zip(*tally.details, strict=True))
+            if all(count == 1 for count in holders):
+                return tally
+            if any(tally.nonfinite):
                 rejections += 1
             if rejections >= MAX_REJECTIONS:  # the data is bad, so the step commits without an update
                 self._gradient.drop()
-                return totals._replace(weight=0.0)
-            share = self._next_share(held)
+                return dataclasses.replace(tally, weights=[])
+            share = self._next_share(held, rejections)
         return None
 
-    def conclude(self, totals: Totals) -> None:
+    def conclude(self, tally: Tally) -> None:
         step = self._trainer.step
-        if not totals.weight:
+        if not tally.weight:
             report_exact_data(skipped_step=step)
             self._local.count_nonfinite(blame=False)
             return
         self._gradient.update_streak()  # blames this node if the same data gave a finite gradient on a retry
-        self._local.loss.fill_(totals.loss / totals.weight)
+        self._log_mean_loss(tally)
         seed_all(self._seed, "update", step, device=self._trainer.engine.device)
 
     # -- dividing the micro-batches
 
     def _first_shares(self) -> dict[int, Share]:
         """Returns the share with which each computing member begins, by replica."""
-        workers = self._members.workers()
+        workers = self.members.workers()
         usual = [MemberStatus(Ability.ABLE, frozenset(self._data.usual_share(replica))) for replica in workers]
         shares = assign(usual, self._data.micro_batches)
         assert shares is not None  # all of them are able
@@ -117,18 +125,14 @@ class ConstantBatch:
         self._data.expect(share.union(self._data.usual_share(replica)))
         return share
 
-    def _next_share(self, held: Share) -> Share | None:
+    def _next_share(self, held: Share, rejections: int) -> Share | None:
         """Divides the missing micro-batches. Returns this replica's new share, or None if the step has failed."""
-        count = self._data.micro_batches
+        trainer = self._trainer
         ability = Ability.LAST_RESORT if self._gradient.was_nonfinite else Ability.ABLE
         own = MemberStatus(ability, frozenset(held))
-        rows = gather_rows(self._manager, own.row(count), self._trainer.engine.device)
-        if failed_in_any_rank(self._manager, self._trainer.group):
-            return None
-        shares = assign([MemberStatus.from_row(row) for row in rows], count)
-        if not shares:
-            return None
-        return shares[int(self._manager.last_quorum.replica_rank)]
+        count = self._data.micro_batches
+        division = divide_batch(self._manager, trainer.group, trainer.engine.device, own, count, rejections)
+        return division.share if division else None
 
     # -- computing them
 

@@ -85,7 +85,6 @@ class FTManager(FTManagerBase):
             replica_id=f"replica_{config.replica_id}",
         )
         manager.replica = config.replica_id
-        manager.replicas = config.group_size
         manager.receive_in_place()
         manager.announce_handover()
         return manager

@@ -11,10 +11,11 @@ from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.titan.constant_batch import ConstantBatch
 from slurm_ft.train.titan.local_step import LocalStep
-from slurm_ft.train.titan.per_step import OwnBatches, PerStep
+from slurm_ft.train.titan.per_step import PerStep
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.step_counter import StepCounter
 from slurm_ft.train.titan.sync import SyncManager
+from slurm_ft.train.titan.workload import Workload
 
 logger = logging.getLogger(f"{__package__}.trainer")  # the logs show one name for the whole training loop
 
@@ -42,7 +43,7 @@ def choose_mode(
     tolerance = trainer.config.fault_tolerance
     local = LocalStep(trainer, stock_step)
     if tolerance.semi_sync_method is None:
-        workload = ConstantBatch if tolerance.constant_batch else OwnBatches
+        workload = ConstantBatch if tolerance.constant_batch else Workload
         return PerStepMode(counter, PerStep(trainer, manager, local, invalidate_kept_state, workload).train)
     if fragments(trainer.sync):
         return DiLoCoMode(trainer, manager, counter, local.train)

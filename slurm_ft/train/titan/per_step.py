@@ -1,6 +1,6 @@
-"""A training step of `titan --mode per-step`: quorum, passes, tally (step_parts.py), all-reduce, vote and update.
+"""`titan`'s side of the step protocol (replicas/step_protocol.py). The quorum precedes the passes.
 
-While the quorum stays the same, a step is *overlapped*. The gradients are averaged during the last backward pass
+In a steady quorum, a step is *overlapped*. The gradients are averaged in place during the last backward pass
 (averaging.py). The host, which is ahead of the GPU, meanwhile clips them, prepares the vote and reads the next batches.
 Only then does it wait for the GPU, and the tally shows whether the average is valid. If not, the vote fails, which
 discards nothing but gradients, and the step is repeated without overlap.
@@ -25,60 +25,17 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from slurm_ft.train.replicas.collectives import failed_in_any_rank, flatten, sum_across, unflatten_into
+from slurm_ft.train.replicas.step_protocol import NONFINITE, StepProtocol, Tally
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.titan.averaging import GradientAverager
-from slurm_ft.train.titan.step_parts import Members, OwnGradient, StepParts, Tally, Totals, Workload
 from slurm_ft.train.titan.sync import SyncManager
+from slurm_ft.train.titan.workload import OwnGradient, Workload
 
 if TYPE_CHECKING:  # the simulation runs this step without torchtitan
     from slurm_ft.train.titan.local_step import LocalStep
     from slurm_ft.train.titan.replica import TitanReplica
 
 logger = logging.getLogger(__name__)
-
-
-class OwnBatches:
-    """The default `Workload`: each replica trains its own batches, and has the weight 1.
-
-    A replica with a non-finite gradient is left out of the average.
-    """
-
-    def __init__(self, parts: StepParts) -> None:
-        self._trainer = parts.trainer
-        self._local = parts.local
-        self._members = parts.members
-        self._gradient = parts.gradient
-        self._tally = parts.tally
-
-    def warm_up(self, batches: Iterator[Any]) -> None:
-        if not self._trainer.is_idle():
-            self._local.compute(batches, 1)
-
-    def common_passes(self) -> int:
-        trainer = self._trainer
-        return trainer.gradient_accumulation_steps if trainer.all_have_data else 0
-
-    def compute_overlapped(self, batches: Iterator[Any]) -> None:
-        self._run_passes(batches)
-
-    def correction_on_device(self) -> torch.Tensor | None:
-        return None
-
-    def compute(self, batches: Iterator[Any]) -> Totals | None:
-        is_worker = self._trainer.info.replica in self._members.workers()
-        if is_worker and not self._trainer.is_idle():
-            self._run_passes(batches)
-        is_finite = self._gradient.check()
-        return self._tally.run(is_finite)
-
-    def conclude(self, totals: Totals) -> None:
-        self._gradient.update_streak()
-        if totals.weight and not self._gradient.weight:  # it has no loss of its own to log
-            self._local.loss.fill_(totals.loss / totals.weight)
-
-    def _run_passes(self, batches: Iterator[Any]) -> None:
-        self._local.compute(batches, self._trainer.gradient_accumulation_steps)
-        self._gradient.weight = 1.0
 
 
 class PerStep:
@@ -90,7 +47,7 @@ class PerStep:
         manager: SyncManager,
         local: LocalStep,
         invalidate: Callable[[], None],
-        workload: Callable[[StepParts], Workload] = OwnBatches,
+        workload: type[Workload] = Workload,
     ) -> None:
         """`invalidate` keeps the next attempt from resuming from the live state."""
         self._trainer = trainer
@@ -98,28 +55,26 @@ class PerStep:
         self._local = local
         parameters = parameters_of(trainer.engine.optim.optimizers)
         self._averager = GradientAverager(manager, trainer.engine.device, parameters, trainer.overlappable_units())
-        self._members = Members(trainer, manager)
+        self._protocol = StepProtocol(manager, self._averager, manager.exchange)
         self._gradient = OwnGradient(trainer, local, invalidate)
-        self._tally = Tally(trainer, manager, local, self._gradient, self._averager)
-        self._workload = workload(StepParts(trainer, manager, local, self._members, self._gradient, self._tally))
-        self._steady_steps = 0  # in a row, including the current one
+        self._workload = workload(trainer, manager, local, self._protocol, self._gradient)
 
     def train(self, batches: Iterator[Any]) -> None:
         """Tries one training step. The trainer repeats it on the same data unless it commits."""
         manager = self._manager
         manager.start_quorum()
         overlapped_passes = self._begin()
-        totals = None
+        tally = None
         if manager.warming_up:
             self._workload.warm_up(batches)
         elif overlapped_passes:
-            totals = self._train_overlapped(batches, overlapped_passes)
+            tally = self._train_overlapped(batches, overlapped_passes)
         elif not failed_in_any_rank(manager, self._trainer.group):
-            totals = self._train_in_sequence(batches)
+            tally = self._train_in_sequence(batches)
         manager.contributes = bool(self._gradient.weight)
-        if manager.should_commit():
-            assert totals is not None
-            self._update(totals)
+        if self._protocol.vote():
+            assert tally is not None
+            self._update(tally)
             return
         if overlapped_passes:
             # Notes now whether this replica's own gradient was not finite, because that of the retry may be finite.
@@ -128,21 +83,21 @@ class PerStep:
 
     def _begin(self) -> int:
         """Begins a try in the current quorum. Returns its number of passes if it is overlapped, or else 0."""
-        self._steady_steps = self._steady_steps + 1 if self._manager.is_steady else 0
+        self._protocol.begin()
         overlapped_passes = self._workload.common_passes() if self._may_overlap() else 0
         self._local.begin(may_replay=not overlapped_passes)
         self._averager.begin(overlapped_passes)
         self._gradient.weight = 0.0
-        self._tally.saw_nonfinite = False
+        self._workload.saw_nonfinite = False
         return overlapped_passes
 
     def _may_overlap(self) -> bool:
         """Returns whether the next try may be overlapped. That is equal in all ranks of all members."""
         # A member's replays begin when it loads a state, which it does only outside a steady quorum.
-        is_past_replays = self._steady_steps > self._local.replay.steps
-        return self._averager.can_overlap and is_past_replays and not self._tally.saw_nonfinite
+        is_past_replays = self._protocol.steady_steps > self._local.replay.steps
+        return self._averager.can_overlap and is_past_replays and not self._workload.saw_nonfinite
 
-    def _train_overlapped(self, batches: Iterator[Any], passes: int) -> Totals | None:
+    def _train_overlapped(self, batches: Iterator[Any], passes: int) -> Tally | None:
         """Leaves the clipped average in the gradients. Returns the tally, or None if the step has failed.
 
         The ranks of a replica take the same path through it even if only some have an error, which the vote then shows.
@@ -158,47 +113,42 @@ class PerStep:
         self._sum_expert_counts()
         is_finite = local.is_finite_on_device(averager.own_norms, self._gradient.weight)
         local.clip()
-        exchange = manager.prepare_exchange()  # takes the data position, so it precedes the read
+        manager.prepare_exchange()  # takes the data position, so it precedes the read
         with manager.working():
             local.read_ahead(passes)
-        # From here on, the host waits for the GPU, and then the GPU for the host.
-        own = self._tally.own_term(~is_finite, [averager.missed_a_gradient, *averager.arrivals()])
         manager.contributes = bool(self._gradient.weight)
-        sums = exchange.run(own)
-        if sums is None:
+        tally = self._workload.tally(~is_finite)
+        if tally is None:
             return None
-        totals = self._tally.read(sums)
-        missed_gradients, *arrivals = totals.extra
-        averager.reorder(arrivals)
-        if totals.nonfinite:  # it is in every replica's gradient by now
-            manager.reject("a replica has a non-finite gradient")
-        elif missed_gradients:
+        if any(tally.nonfinite):  # it is in every replica's gradient by now
+            manager.reject(NONFINITE)
+        elif tally.is_outdated:
             manager.reject("a gradient came after its all-reduce had begun, so this step is repeated without overlap")
-        return totals
+        return tally
 
-    def _train_in_sequence(self, batches: Iterator[Any]) -> Totals | None:
+    def _train_in_sequence(self, batches: Iterator[Any]) -> Tally | None:
         """Leaves the weighted average in the gradients. Returns the last tally, or None if the step has failed."""
-        totals = self._workload.compute(batches)
-        if totals is None or not totals.weight:
-            return totals
+        tally = self._workload.compute(batches)
+        if tally is None or not tally.weight:
+            return tally
         self._averager.finish()
-        factor = self._manager.num_participants() / totals.weight  # torchft has divided by all participants
+        factor = self._manager.num_participants() / tally.weight  # torchft has divided by all participants
         if factor != 1:
             self._averager.scale(factor)
         self._sum_expert_counts()
-        return totals
+        return tally
 
     def _sum_expert_counts(self) -> None:
         if counts := self._local.expert_counts:
             own = flatten([count.to(self._trainer.engine.device, torch.float64) for count in counts])
             unflatten_into(sum_across(self._manager, own), counts)
 
-    def _update(self, totals: Totals) -> None:
+    def _update(self, tally: Tally) -> None:
         """Applies the average of a committed step, if any member has contributed to it."""
-        self._members.record_commit()
-        self._workload.conclude(totals)
-        if totals.weight:
-            self._averager.drop_unused(totals.used)
+        self._workload.members.record_commit()
+        self._workload.conclude(tally)
+        if tally.weight:
+            self._averager.drop_unused(tally.users)
             self._local.apply()
-        elif self._tally.saw_nonfinite:
+        elif self._workload.saw_nonfinite:
             logger.warning("step %d gets no update: its gradient is not finite", self._trainer.step)

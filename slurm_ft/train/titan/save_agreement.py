@@ -47,13 +47,10 @@ class SaveProposal(NamedTuple):
 
 
 class Agreement(NamedTuple):
-    """The request that a commit answers, if any, and the replica that writes its checkpoint.
-
-    Without a request or a failed write, `writer` is None, which stands for the first replica of the quorum.
-    """
+    """The request that a commit answers, if any, and the replica that writes a checkpoint after that commit."""
 
     request: str = ""
-    writer: int | None = None
+    writer: int = 0
     early: EarlySync | None = None
 
 
@@ -65,11 +62,10 @@ def agree(proposals: Mapping[int, SaveProposal]) -> Agreement:
     trained = [proposal for proposal in proposals.values() if not proposal.joining]
     early = min((proposal.early for proposal in trained if proposal.early), default=None)
     if not asked:
-        any_has_failed = any(proposal.failed_writes for proposal in proposals.values())
-        return Agreement(writer=order[0] if any_has_failed else None, early=early)
+        return Agreement(writer=order[0], early=early)
     request = proposals[asked[0]].request
     writer = named_writer(request)
-    if writer not in proposals:
+    if writer is None or writer not in proposals:
         writer = asked[0]
     return Agreement(request, writer, early)
 

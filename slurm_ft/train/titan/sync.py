@@ -15,28 +15,30 @@ import torch
 
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
+from slurm_ft.train.replicas.exchange import Exchange
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import CommittedLoader
-from slurm_ft.train.titan.exchange import Exchange
 from slurm_ft.train.titan.save_agreement import Agreement, SaveProposal, agree
 
 
 class Contribution(NamedTuple):
     """What a rank tells the same rank of the other replicas in a sync step."""
 
+    replica: int
     outlook: Outlook
     proposal: SaveProposal
     position: bytes
 
     def encode(self) -> bytes:
-        return b"\n".join([json.dumps(self.outlook).encode(), self.proposal.encode(), self.position])
+        return b"\n".join([json.dumps([self.replica, *self.outlook]).encode(), self.proposal.encode(), self.position])
 
     @staticmethod
     def decode(message: bytes) -> Contribution:
-        outlook, proposal, position = message.split(b"\n", 2)
-        return Contribution(Outlook(*json.loads(outlook)), SaveProposal.decode(proposal), position)
+        numbers, proposal, position = message.split(b"\n", 2)
+        replica, *outlook = json.loads(numbers)
+        return Contribution(replica, Outlook(*outlook), SaveProposal.decode(proposal), position)
 
 
 class SyncManager(ft.Manager):
@@ -46,8 +48,7 @@ class SyncManager(ft.Manager):
     compares_batches = False
 
     replica = 0
-    replicas = 1
-    """This replica's number, and the number of replicas, including absent replicas."""
+    """This replica's number."""
 
     data_ended = False
     """Whether the last commit has completed the pass over a finite dataset."""
@@ -55,9 +56,7 @@ class SyncManager(ft.Manager):
     agreement = Agreement()
     """What the replicas of the last commit have agreed on a requested checkpoint."""
 
-    _exchange: Exchange | None = None
-    _committed_quorum: int | None = None  # the quorum of the last vote, if it has committed
-    _slot_bytes = 0
+    _is_prepared = False  # whether this sync step has attached its contribution to the exchange
 
     def attach(
         self,
@@ -69,7 +68,7 @@ class SyncManager(ft.Manager):
     ) -> None:
         self._parts = parts
         self._data_loader = loader
-        self._device = device
+        self.exchange = Exchange(self, device)
         self._contribution = contribution
         self._training_step = training_step
         self.register_state_dict_fn("data", loader.load_state_dict, loader.state_dict)
@@ -83,52 +82,33 @@ class SyncManager(ft.Manager):
         saver = local_saver()
         return bool(saver and saver.requested)
 
-    @property
-    def heals_a_member(self) -> bool:
-        quorum = self.last_quorum
-        return bool(quorum.max_world_size < quorum.replica_world_size)
+    def prepare_exchange(self) -> None:
+        """Attaches this rank's contribution and buffers to the next exchange, once in each sync step.
 
-    @property
-    def is_steady(self) -> bool:
-        """Whether the members of the current quorum have committed the last sync step together.
-
-        All of them agree on that, because a restart or a failed vote in any of them changes the quorum ID.
+        All ranks call it together, after launching the passes.
         """
-        if self._committed_quorum is None:
-            return False
-        return self.last_quorum.quorum_id == self._committed_quorum and not self.heals_a_member
-
-    def prepare_exchange(self) -> Exchange:
-        """Returns the exchange that precedes the next vote. All ranks call it together, after launching the passes."""
-        if self._exchange is None:
-            buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
-            self._exchange = Exchange(
-                self,
-                [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers],
-                self._contribution().encode(),
-                replica=self.replica,
-                replicas=self.replicas,
-                slot_bytes=self._slot_bytes if self.is_steady else 0,
-                device=self._device,
-            )
-        return self._exchange
+        if self._is_prepared:
+            return
+        self._is_prepared = True
+        buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
+        real_buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
+        self.exchange.attach(self._contribution().encode(), real_buffers)
 
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
         """Exchanges buffers, data positions and checkpoint requests, votes, and returns whether the step commits.
 
         The exchange precedes the vote, so that its failure prevents the commit. Its results apply only after a commit.
         """
-        exchange = self.prepare_exchange()
-        self._exchange = None
-        self._committed_quorum = None
-        if not exchange.has_run:
+        exchange = self.exchange
+        self.prepare_exchange()
+        self._is_prepared = False
+        if exchange.has_attachment:  # otherwise the tally has carried it
             exchange.run()
         if not super().should_commit(*args, **kwargs):
             return False
-        self._committed_quorum = self.last_quorum.quorum_id
-        self._slot_bytes = exchange.next_slot_bytes()
         exchange.assign_buffers()
-        members = {replica: Contribution.decode(message) for replica, message in exchange.messages.items()}
+        contributions = map(Contribution.decode, filter(None, exchange.messages))
+        members = {member.replica: member for member in sorted(contributions, key=lambda member: member.replica)}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
         self._data_loader.commit({replica: member.position for replica, member in members.items()})
         self.data_ended = self._data_loader.plan({replica: member.outlook for replica, member in members.items()})

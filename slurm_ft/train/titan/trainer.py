@@ -238,7 +238,7 @@ class Trainer(TitanReplica):
         requests, failed_writes = zip(*of_ranks, strict=True)
         proposal = SaveProposal(requests[0], joining, self._early_syncs.proposal, max(failed_writes))
         position = self.dataloader.end_step()  # before outlook() reads ahead
-        return Contribution(self.outlook(), proposal, position)
+        return Contribution(self.info.replica, self.outlook(), proposal, position)
 
     # -- after a training step
 

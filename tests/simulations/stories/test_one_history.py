@@ -14,9 +14,9 @@ from slurm_ft.controller.checkpoints import save_budget
 from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
-from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+from slurm_ft.train.replicas.optimizer.writers import FailedWrites
 from slurm_ft.train.runtime import managers
 from tests.simulations.virtual.cluster import seed_offset
 from tests.simulations.virtual.edges import nothing

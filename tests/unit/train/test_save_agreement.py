@@ -14,7 +14,8 @@ def test_joining_replicas_neither_write_nor_set_the_step():
     ]
     received = {replica: SaveProposal.decode(proposal.encode()) for replica, proposal in enumerate(proposals)}
     assert agree(received) == Agreement("s", 2, EarlySync(45, 0))
-    assert agree({1: received[1]}) == Agreement()
+    assert agree({0: received[0]._replace(request=""), 1: received[1]}) == Agreement(writer=1)
+    assert agree({1: received[1]}) == Agreement(writer=1)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from slurm_ft.train.recovery import pending_checkpoint
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.replicas.lighthouse import LighthouseStatus
-from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
+from slurm_ft.train.replicas.optimizer.writers import FailedWrites
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
 from tests.unit.train.fake_store import Store

@@ -29,9 +29,9 @@ from slurm_ft.train.runtime.stopping import pause
 @pytest.fixture
 def manager():
     """The only member of its quorum, so an all-reduce changes nothing."""
-    manager = MagicMock(syncs=0, joining=False, _group_world_size=1, _use_async_quorum=False)
+    manager = MagicMock(syncs=0, contributes=True, joining=False, _group_world_size=1, _use_async_quorum=False)
     manager.__class__ = Manager
-    manager.last_quorum = SimpleNamespace(replica_rank=0, replica_world_size=1)
+    manager.last_quorum = SimpleNamespace(quorum_id=1, replica_rank=0, replica_world_size=1)
     manager.errored.return_value = None
     manager._pg.errored.return_value = None
     return manager
@@ -69,14 +69,14 @@ def test_a_failed_step_rolls_back_a_weight_average_but_not_a_counter(model, comm
     assert counter.value == 2
 
 
-@pytest.mark.parametrize(("error", "attachments"), [(None, [b"position"]), (RuntimeError("lost a peer"), [])])
-def test_attachments_are_exchanged_unless_the_step_has_failed(manager, model, error, attachments):
+@pytest.mark.parametrize(("error", "positions"), [(None, [b"position"]), (RuntimeError("lost a peer"), [])])
+def test_stream_positions_are_exchanged_unless_the_step_has_failed(manager, model, error, positions):
     step = SyncStep(manager, ReplicatedState(model, [sgd(model)], {}), MissedEnd(manager, pytest.fail))
     manager.errored.return_value = error
 
-    step.reduce(batches=1, attachment=len(b"position"))
+    step._reduce(batches=1, flags=None, position=b"position")
 
-    assert step.exchange(b"position") == attachments
+    assert [message.position for message in step._messages] == positions
 
 
 def test_a_reduction_on_an_accelerator_starts_and_ends_on_its_own_stream(manager, monkeypatch):
@@ -102,8 +102,7 @@ def test_a_reduction_on_an_accelerator_starts_and_ends_on_its_own_stream(manager
     reducer = GradientReducer(manager, DataParallelRanks(model), device)
     reducer.track(list(model.parameters()), reset=True)
 
-    reducer.launch_rest()
-    reducer.wait()
+    reducer.finish()
 
     assert used == [own_stream, own_stream]
 

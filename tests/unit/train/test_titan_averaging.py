@@ -71,7 +71,7 @@ def test_each_unit_is_averaged_once_in_the_last_pass(passes, padding):
     assert member.step(*[BACKWARD] * passes) == [*["end"] * (passes - 1), *BACKWARD, "end", "unsharded"]
     assert [member.gradient(unit) for unit in BACKWARD] == [{(3 * passes + 1) / 2}] * 3
     assert member.averager.own_norms[0] == pytest.approx(3 * passes * 11**0.5)
-    assert not member.averager.missed_a_gradient
+    assert not member.averager.is_outdated
 
 
 def test_adjacent_shards_are_not_copied():
@@ -87,10 +87,11 @@ def test_copies_share_one_buffer():
     assert len({flat.data_ptr() for flat in member.sent[:3]}) == 1
 
 
-def test_step_without_overlap_has_the_order_of_a_new_member():
+def test_step_without_overlap_starts_nothing_during_the_pass():
     member = Member()
     member.step(BACKWARD)
-    assert member.step(BACKWARD, overlaps=False) == Member().step((), overlaps=False)
+    member.step(BACKWARD, overlaps=False)
+    assert member.step(BACKWARD, overlaps=False) == ["end", *BACKWARD, "unsharded"]
 
 
 def test_member_that_skips_a_unit_launches_the_same_all_reduces():
@@ -109,9 +110,9 @@ def test_late_gradient_is_noticed_and_does_not_recur():
     member.step(BACKWARD, without_middle)
     member.averager.reorder([3, 1, 2, 4])
     member.step(BACKWARD, BACKWARD)
-    assert member.averager.missed_a_gradient
+    assert member.averager.is_outdated
     assert member.step(BACKWARD, BACKWARD) == ["end", "last", "first", "end", "middle", "unsharded"]
-    assert not member.averager.missed_a_gradient
+    assert not member.averager.is_outdated
     assert member.gradient("middle") == {3.5}
 
 

@@ -1,15 +1,12 @@
-"""Sums gradients across replicas, starting during the backward pass.
+"""Sums copies of a script's gradients across replicas, starting during the backward pass (../overlap.py).
 
-Only copies are reduced, so a failed sync step leaves the local gradients intact. A bucket starts early when its
-gradients have been accumulated as often as in the previous step. That is a guess: the script may run another backward
-pass, or edit the gradients. A checksum detects both, and the replicas then reduce again.
+A failed sync step so leaves the local gradients intact. The script may also run another backward pass, or edit the
+gradients, after a bucket has started. A checksum detects both, and the replicas then reduce again.
 """
 
 from __future__ import annotations
 
-import threading
 import weakref
-from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +19,7 @@ from slurm_ft.train.replicas.collectives import BUCKET_BYTES, buckets, checksum,
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.cuda_graphs import check_not_capturing
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
-from slurm_ft.train.replicas.streams import SideStream
+from slurm_ft.train.replicas.overlap import Bucket, BucketReducer, gradient_dtype, zero_gradient
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard
 
@@ -31,42 +28,32 @@ MIN_BUCKET_BYTES = 256 << 10
 """The last bucket overlaps with nothing, so a small model gets smaller buckets."""
 
 
-@dataclass(eq=False)
-class _Bucket:
-    parameters: list[torch.Tensor]
-    sizes: list[int]
-
-
 @dataclass
 class _Reduction:
     flat: torch.Tensor
     shares: Sequence[torch.Tensor]  # the views of `flat` for each parameter
-    finite: torch.Tensor
+    extremes: torch.Tensor  # of this rank's term
     checksum: torch.Tensor | None  # only if it has started during the backward pass
     work: Any
 
 
-class GradientReducer:
-    """Reduces the gradients of `parameters`. All members of a quorum must have the same buckets in the same order."""
+class GradientReducer(BucketReducer):
+    """Sums this rank's share of the gradients, and changes them only in `write`.
+
+    Attributes:
+        is_nonfinite: After `finish`, whether this rank's own gradients are not finite. It may be on the device.
+    """
 
     def __init__(self, manager: Manager, ddp: DataParallelRanks, device: torch.device) -> None:
-        self._manager = manager
+        super().__init__(manager, device)
         self._ddp = ddp
-        self._device = device
-        self.parameters: list[torch.Tensor] = []
-        self._buckets: list[_Bucket] = []
-        self._order: list[_Bucket] = []
-        self._reductions: dict[_Bucket, _Reduction] = {}
+        self.is_nonfinite: bool | torch.Tensor = False
+        self._sizes: dict[Bucket, list[int]] = {}  # of this rank's share of each parameter
+        self._reductions: dict[Bucket, _Reduction] = {}
         self._hooked: set[torch.Tensor] = set()
-        self._lock = threading.Lock()  # with gloo, DDP reports from several threads
-        self._counts: Counter[torch.Tensor] = Counter()  # in the order of the latest gradients
-        self._expected: Counter[torch.Tensor] = Counter()  # the counts of the previous step
-        self._ready: dict[torch.Tensor, torch.Tensor] = {}  # the gradients that have reached that count
-        self._checked: Counter[_Bucket] = Counter()  # how many of its first parameters a bucket does not wait for
+        self._ready: dict[torch.Tensor, torch.Tensor] = {}  # last gradients, which DDP has not put into `.grad` yet
         self._destinations: dict[torch.Tensor, torch.Tensor] = {}  # this rank's part of each gradient
-        self._may_launch: weakref.WeakMethod[Callable[[bool], bool]] | None = None
-        # Hooks run on various streams, and torchft requires one stream for the start and the end of a collective.
-        self._stream = SideStream(device)
+        self._may_launch: Callable[[], Callable[[bool], bool] | None] = lambda: None
 
     def track(self, parameters: Sequence[torch.Tensor], reset: bool) -> None:
         """Adds buckets for parameters that have become trainable. `reset` forgets what a new peer cannot know."""
@@ -74,32 +61,33 @@ class GradientReducer:
             self.parameters = []
             self._buckets = []
             self._order = []
+            self._bucket_of = {}
+            self._sizes = {}
         known = set(self.parameters)
-        added = [p for p in reversed(parameters) if p.requires_grad and p not in known]
+        added = [each for each in reversed(parameters) if each.requires_grad and each not in known]
         shares = [self._ddp.share(parameter, parameter) for parameter in added]
         limit = min(BUCKET_BYTES, max(MIN_BUCKET_BYTES, sum(share.nbytes for share in shares) // MIN_BUCKETS))
         for indices in buckets(shares, limit):
-            self._buckets.append(_Bucket([added[i] for i in indices], [len(shares[i]) for i in indices]))
-            self._order.append(self._buckets[-1])
+            bucket = Bucket([added[index] for index in indices])
+            self._sizes[bucket] = [len(shares[index]) for index in indices]
+            self._add(bucket)
         self.parameters += added
 
     # -- during the backward pass
 
     def watch(self, may_launch: Callable[[bool], bool] | None) -> None:
-        """Starts to count gradients. The method `may_launch(needed)` is called for each final one, and returns whether
-        a bucket may be reduced. With None, nothing starts early."""
-        self._counts = Counter()
-        self._may_launch = weakref.WeakMethod(may_launch) if may_launch else None
+        """Expects as many gradients as in the last step. With None, nothing starts early.
+
+        The method `may_launch(is_complete)` is called after each parameter's last gradient, and returns whether a
+        bucket may be reduced.
+        """
+        self._count_gradients(self._last_counts if may_launch else None)
         if may_launch:
+            self._may_launch = weakref.WeakMethod(may_launch)
             self._register_hooks()
 
     def _register_hooks(self) -> None:
-        reference = weakref.WeakMethod(self._on_gradient)  # the model must not keep the Manager alive
-
-        def hook(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> None:
-            if method := reference():
-                method(parameter, parameter.grad if gradient is None else gradient)
-
+        hook = self._hook()
         if not self._hooked:
             self._ddp.on_averaged(hook)
         for parameter in self.parameters:
@@ -108,45 +96,20 @@ class GradientReducer:
                 if parameter not in self._ddp:
                     parameter.register_post_accumulate_grad_hook(hook)
 
-    def _on_gradient(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Counts a gradient, and starts the buckets that are complete. It runs in autograd's or gloo's threads.
+    def _on_last_gradient(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        if not self._ready:
+            check_not_capturing(parameter)
+        self._ready[parameter] = gradient
+        self._stream.follow()  # the gradients of one bucket may come from different streams
 
-        Buckets start strictly in `_order`, as they do in the peers.
-        """
-        with self._lock:
-            self._counts[parameter] = self._counts.pop(parameter, 0) + 1
-            may_launch = self._may_launch() if self._may_launch else None
-            is_final = self._counts[parameter] == self._expected[parameter]
-            if may_launch is None or not is_final:
-                return
-            if not self._ready:
-                check_not_capturing(parameter)
-            self._ready[parameter] = gradient
-            self._stream.follow()
-            for bucket in self._order[len(self._reductions) :]:
-                complete = self._is_complete(bucket)
-                is_allowed = may_launch(complete)  # also for an incomplete bucket, because it requests the quorum
-                if not (is_allowed and complete):
-                    break
-                with self._stream.active():
-                    self._launch(bucket, self._flatten(bucket), early=True)
+    def _may_start(self, is_complete: bool) -> bool:
+        may_launch = self._may_launch()
+        # It is also asked for an incomplete bucket, because it requests the quorum.
+        return may_launch is not None and may_launch(is_complete) and is_complete
 
-    def _is_complete(self, bucket: _Bucket) -> bool:
-        """Returns whether all expected gradients of a bucket are ready.
-
-        It is asked for each gradient, so it continues where it has stopped. A gradient stays ready during a step.
-        """
-        for index in range(self._checked[bucket], len(bucket.parameters)):
-            parameter = bucket.parameters[index]
-            if self._expected[parameter] and parameter not in self._ready:
-                self._checked[bucket] = index
-                return False
-        self._checked[bucket] = len(bucket.parameters)
-        return True
-
-    def _flatten(self, bucket: _Bucket) -> torch.Tensor:
+    def _flatten(self, bucket: Bucket) -> torch.Tensor:
         parts = []
-        for parameter, size in zip(bucket.parameters, bucket.sizes, strict=True):
+        for parameter, size in zip(bucket.parameters, self._sizes[bucket], strict=True):
             gradient = self._ready.get(parameter, parameter.grad)
             if gradient is None:
                 parts.append(local_shard(parameter).new_zeros(size, dtype=gradient_dtype(parameter)))
@@ -156,44 +119,34 @@ class GradientReducer:
                 parts.append(self._ddp.share(parameter, gradient))
         return flatten(parts)
 
-    def _launch(self, bucket: _Bucket, flat: torch.Tensor, early: bool) -> None:
-        finite = extremes(flat).isfinite().all()
-        mark = checksum(flat) if early else None
+    def _start(self, bucket: Bucket, is_early: bool) -> None:
+        flat = self._flatten(bucket)
+        bounds = extremes(flat)
+        mark = checksum(flat) if is_early else None
         work = self._manager.allreduce(flat, reduce_op=torch.distributed.ReduceOp.SUM)
-        self._reductions[bucket] = _Reduction(flat, flat.split(bucket.sizes), finite, mark, work)
+        self._reductions[bucket] = _Reduction(flat, flat.split(self._sizes[bucket]), bounds, mark, work)
 
     # -- after the backward pass
 
     def stop_watching(self) -> None:
-        """Ends the early starts. The next step expects as many gradients as this one had, if it had any."""
-        with self._lock:
-            self._may_launch = None
-            self._ready = {}
-            self._checked = Counter()
-            if self._counts:
-                self._expected = self._counts.copy()
+        """Ends the early starts."""
+        self._stop_counting()
+        self._ready = {}
 
-    def launch_rest(self) -> torch.Tensor:
-        """Starts the remaining buckets. Returns two flags on the device: whether this rank's gradients are non-finite,
-        and whether they changed after their bucket had started."""
-        early = list(self._reductions.items())
-        self._stream.follow()
-        with self._stream.active():
-            for bucket in self._order[len(early) :]:
-                self._launch(bucket, self._flatten(bucket), early=False)
+    def finish(self) -> None:
+        early = dict(self._reductions)
+        self._start_remaining()
         self._destinations = {each: local_shard(each.grad) for each in self.parameters if each.grad is not None}
         self._stream.join()  # it does not wait for the all-reduces yet, so the checks run beside the last ones
         with torch.no_grad():
-            # These keep the stacks from being empty.
-            true = torch.ones((), dtype=torch.bool, device=self._device)
-            zero = torch.zeros((), dtype=torch.int64, device=self._device)
-            finite = torch.stack([true, *(reduction.finite for reduction in self._reductions.values())])
-            before = torch.stack([zero, *(reduction.checksum for _, reduction in early)])
-            now = torch.stack([zero, *(checksum(self._flatten(bucket)) for bucket, _ in early)])
-            return torch.stack([~finite.all(), (before != now).any()])
+            bounds = [reduction.extremes for reduction in self._reductions.values()]
+            self.is_nonfinite = ~torch.cat(bounds).isfinite().all() if bounds else False
+            before = [reduction.checksum for reduction in early.values()]
+            now = [checksum(self._flatten(bucket)) for bucket in early]
+            self.is_outdated = (torch.stack(before) != torch.stack(now)).any() if early else False
+        self._wait()
 
-    def wait(self) -> None:
-        """Waits for all reductions that have started."""
+    def _wait(self) -> None:
         with self._stream.active():
             for reduction in self._reductions.values():
                 if reduction.work is not None:
@@ -202,24 +155,16 @@ class GradientReducer:
         self._stream.join()
 
     def discard(self) -> None:
-        """Waits for the reductions, and drops their results."""
-        self.wait()
+        """Waits for the reductions that have started, and drops their results."""
+        self._wait()
+        self._started = set()
         self._reductions = {}
         self._destinations = {}
 
-    def arrivals(self) -> list[int]:
-        """Returns for each bucket how many gradients preceded its last one."""
-        positions = {parameter: position for position, parameter in enumerate(self._expected)}
-        return [max(positions.get(parameter, 0) for parameter in bucket.parameters) for bucket in self._buckets]
+    def write(self, users: Sequence[float], divisor: float) -> None:
+        """Sets the gradients to the sums over `divisor`. Parameters without `users` get None.
 
-    def reorder(self, arrivals: Sequence[float]) -> None:
-        """Orders the buckets by the quorum's `arrivals`. Their contents stay, and so does the order of summation."""
-        self._order = [self._buckets[index] for index in sorted(range(len(arrivals)), key=arrivals.__getitem__)]
-
-    def write(self, used: Sequence[float], divisor: float) -> None:
-        """Sets the gradients to the sums over `divisor`. Parameters that no replica has `used` get None.
-
-        The GPU is idle when this begins, so `launch_rest` has looked up the gradients. They must be the same tensors.
+        The GPU is idle when this begins, so `finish` has looked up the gradients. They must be the same tensors.
         """
         reductions = [self._reductions[bucket] for bucket in self._buckets]
         divide_all([reduction.flat for reduction in reductions], divisor)
@@ -227,7 +172,7 @@ class GradientReducer:
         for bucket, reduction in zip(self._buckets, reductions, strict=True):
             shares.update(zip(bucket.parameters, reduction.shares, strict=True))
         destinations = self._destinations
-        for parameter, count in zip(self.parameters, used, strict=True):
+        for parameter, count in zip(self.parameters, users, strict=True):
             if not count:
                 parameter.grad = None
                 destinations.pop(parameter, None)
@@ -238,11 +183,3 @@ class GradientReducer:
             written = [parameter for parameter in gradients if parameter in destinations]
             targets = [destinations[parameter] for parameter in written]
             copy_all(targets, [gradients[parameter].view_as(destinations[parameter]) for parameter in written])
-
-
-def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
-    return getattr(parameter, "grad_dtype", None) or parameter.dtype
-
-
-def zero_gradient(parameter: torch.Tensor) -> torch.Tensor:
-    return torch.zeros_like(parameter, dtype=gradient_dtype(parameter))

@@ -1,4 +1,4 @@
-"""Tracks whether a rank's state can be trusted after a heal.
+"""Compares the states of a quorum's members, and tracks whether this rank's can be trusted after a heal.
 
 After a jump (see sync_step.py), the script may still hold the old step in a variable, and derive an EMA decay or a
 learning rate from it. So the replica compares its state with its peers' in the next step. If they differ, it is healed
@@ -9,15 +9,35 @@ from __future__ import annotations
 
 import enum
 import json
+import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
+from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
-from slurm_ft.train.replicas.optimizer.rows import Row, find_differing, split_by_trust
+from slurm_ft.train.runtime import refusal
 
+RATE_HINT = (
+    "compute it from `optimizer.current_step()`, and not from a counter of your own, or register the scheduler with "
+    '`optimizer.extra["schedule"] = scheduler` unless it is from torch. A scheduler\'s metric must be equal in all '
+    "replicas"
+)
 ADVICE = (
     "update it only from values that are equal in all replicas, and read optimizer.current_step() after "
     "optimizer.step()"
 )
+NOT_UP_TO_DATE = 0
+"""The age of a member that has jumped or is being healed. It neither compares its state nor writes a checkpoint."""
+
+
+class Row(NamedTuple):
+    """What a member reports on its state in a tally. The row of a member that is being healed is all zeros."""
+
+    age: float  # 1 + its commits since it was started or healed, or NOT_UP_TO_DATE
+    unverified: float
+    learning_rate: float
+    failed_writes: float
+    digests: bytes = b""  # the JSON of `ReplicatedState.digests`, in the steps that compare them
 
 
 class Trust(enum.Enum):
@@ -60,7 +80,7 @@ class HealTracker:
 
     def compare(self, own: Row, verified: Sequence[Row], unverified: Sequence[Row]) -> bool:
         """Settles this rank's trust, and returns whether all `unverified` members have a verified member's state."""
-        differing = find_differing(unverified, verified)
+        differing = _find_differing(unverified, verified)
         if own in unverified:
             self.trust = Trust.STALE if own in differing else Trust.VERIFIED
         return not differing
@@ -71,29 +91,51 @@ class HealTracker:
             self.trust = Trust.VERIFIED
 
 
-def report_differences(rows: Sequence[Row], digests: Sequence[bytes]) -> str:
+def split_by_trust(rows: Sequence[Row]) -> tuple[list[Row], list[Row]]:
+    """Returns the rows of the verified members, and those of the unverified. Members without an age are in neither."""
+    verified = []
+    unverified = []
+    for row in rows:
+        if row.age == NOT_UP_TO_DATE:
+            continue
+        if row.unverified:
+            unverified.append(row)
+        else:
+            verified.append(row)
+    return verified, unverified
+
+
+def _find_differing(unverified: Sequence[Row], verified: Sequence[Row]) -> list[Row]:
+    """Returns the `unverified` rows whose state no verified member has. Without verified members, none differs."""
+    if not unverified or not verified:
+        return []
+    states = {(row.digests, row.learning_rate) for row in verified}
+    return [row for row in unverified if (row.digests, row.learning_rate) not in states]
+
+
+def check_learning_rate(own: Row, verified: Sequence[Row], step: int | None) -> None:
+    """Ends the run, and raises UsageError, if the rate in `own` differs from that of the oldest verified member.
+
+    Otherwise only this replica would fail, and its peers would finish without its share of the data.
+    """
+    oldest = max(verified, key=lambda row: row.age)
+    if math.isclose(own.learning_rate, oldest.learning_rate):
+        return
+    rates = f"{own.learning_rate:g} in one replica and {oldest.learning_rate:g} in another"
+    cause = f"the learning rate at step {step} is {rates}"
+    refusal.end_run(cause, RATE_HINT)
+    raise UsageError(cause, RATE_HINT)
+
+
+def report_differences(verified: Sequence[Row], unverified: Sequence[Row]) -> str:
     """Warns of the parts that make a second heal necessary, and returns the reason for rejecting the step."""
-    names = ", ".join(_name_differences(rows, digests))
+    expected = json.loads(max(verified, key=lambda row: row.age).digests or b"{}")
+    parts = set()
+    for row in _find_differing(unverified, verified):
+        found = json.loads(row.digests or b"{}")
+        parts |= {name for name in expected.keys() | found.keys() if expected.get(name) != found.get(name)}
+    names = ", ".join(sorted(parts))
     reason = f"a restarted replica differs from its peers in {names or 'its state'}, and is healed again"
     if names:
         warn(f"second_heal in {names}", f"{reason}; {ADVICE}")
     return reason
-
-
-def _name_differences(rows: Sequence[Row], digests: Sequence[bytes]) -> list[str]:
-    """Returns the parts of the state in which an unverified member differs from the oldest verified member.
-
-    `digests` has the JSON of `ReplicatedState.digests` for each of the `rows`, or is empty after a failed exchange.
-    """
-    if not digests:
-        return []
-    by_row = {row: json.loads(text) for row, text in zip(rows, digests, strict=True)}
-    verified, unverified = split_by_trust(rows)
-    if not verified:
-        return []
-    expected = by_row[max(verified, key=lambda row: row.age)]
-    names = set()
-    for row in find_differing(unverified, verified):
-        found = by_row[row]
-        names |= {name for name in expected.keys() | found.keys() if expected.get(name) != found.get(name)}
-    return sorted(names)

@@ -116,7 +116,7 @@ class PlainStep(Step):
         self.state.roll_back()
         return True
 
-    def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
+    def reduce(self, batches: int, flags: torch.Tensor | None = None) -> list[float]:
         self._batches = batches
         return [] if flags is None else list(flags.tolist())
 

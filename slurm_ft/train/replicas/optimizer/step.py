@@ -13,13 +13,13 @@ from typing import Any
 import torch
 
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
-from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.gradient_order import GradientOrder
 from slurm_ft.train.replicas.optimizer.metrics import Metrics
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.no_sync import SkippedSyncs
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.replicas.optimizer.writers import FailedWrites
 from slurm_ft.train.state.shards import State
 
 
@@ -150,7 +150,7 @@ class Step(abc.ABC):
         """Waits for the other replicas. Returns whether this rank's gradients are still valid."""
 
     @abc.abstractmethod
-    def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
+    def reduce(self, batches: int, flags: torch.Tensor | None = None) -> list[float]:
         """Sums the gradients and `flags` across replicas, and returns the sum of `flags`.
 
         `batches` is the number of gradients that this replica has summed.

@@ -1,11 +1,7 @@
-"""The protocol by which replicas commit a training step: `join` a quorum, `reduce` the gradients, and `vote`.
+"""ReplicatedOptimizer's side of the step protocol (../step_protocol.py): `join` a quorum, `reduce`, and `vote`.
 
-Along with the gradients, each rank exchanges a `Row` with the same rank of the other replicas. All of them judge the
-same rows, so they reject a step together. Errors, however, reach single ranks. So whatever leads to a collective within
-the replica depends only on the quorum, the vote or `in_any_rank`.
+The script runs its passes before the quorum is known, and may advance its own state at any time. That adds two things:
 
-- A quorum is *steady* if its members have committed the previous step together. Only then do they know each other's
-  buckets, and reduce during the backward pass (early_reduction.py).
 - A replica *jumps* if a heal changes its step in the middle of the script's loop. It contributes no gradient to that
   step, and compares its state with its peers' in the next one (heals.py).
 - A *preview* is a peer's step, data position and small state. A restarted replica shows them to the script in its first
@@ -17,52 +13,61 @@ the reducer's lock, while the training thread is inside `backward()`.
 
 from __future__ import annotations
 
+import itertools
 import json
 import weakref
-import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import collectives
+from slurm_ft.train.replicas.exchange import Exchange
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
-from slurm_ft.train.replicas.optimizer import blame
+from slurm_ft.train.replicas.optimizer import blame, heals
 from slurm_ft.train.replicas.optimizer.data_reports import DataReports
 from slurm_ft.train.replicas.optimizer.early_reduction import EarlyReduction
-from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
-from slurm_ft.train.replicas.optimizer.heals import HealTracker, Trust, report_differences
+from slurm_ft.train.replicas.optimizer.gradients import GradientReducer
+from slurm_ft.train.replicas.optimizer.heals import NOT_UP_TO_DATE, HealTracker, Row, Trust
 from slurm_ft.train.replicas.optimizer.initial_weights import InitialWeights
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview, peer_copy, shown_tensors
-from slurm_ft.train.replicas.optimizer.rows import NOT_UP_TO_DATE, Row, check_learning_rate, split_by_trust
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step, StepPhase
 from slurm_ft.train.replicas.optimizer.writers import WriterOrder
+from slurm_ft.train.replicas.overlap import zero_gradient
+from slurm_ft.train.replicas.step_protocol import NONFINITE, StepProtocol, Tally
 from slurm_ft.train.runtime.communication.collectives import replica
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
 KEY = "replicated"
 INITIAL_KEY = "initial_weights"
+NO_TALLY = Tally(weights=[], nonfinite=[], details=[], is_outdated=False, users=[], flags=[])
 
 
-@dataclass(frozen=True)
-class _Sums:
-    """What a reduction has delivered besides the gradients."""
+class _Message(NamedTuple):
+    """What a member attaches to the tally. Each part is JSON on one line, or empty."""
 
-    rows: list[Row]  # by member
-    used: list[float]  # for each parameter, how many members have a gradient
-    flags: list[float]
+    digests: bytes = b""
+    metrics: bytes = b""
+    position: bytes = b""  # of its StreamLoader
+
+    def encode(self) -> bytes:
+        return b"\n".join(self) if any(self) else b""
+
+    @staticmethod
+    def decode(message: bytes) -> _Message:
+        return _Message(*message.split(b"\n"))
 
 
 class SyncStep(Step):
-    """This rank's side of the protocol."""
+    """A training step together with the other replicas."""
 
     manager: Manager
 
@@ -71,10 +76,11 @@ class SyncStep(Step):
         self._view = ManagerView(manager)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
         self._shown_step: int | None = None  # what the script sees from the quorum request until `finish`
-        self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
-        self._steady_steps = 0  # in a row, including the current one
-        self._sums = _Sums(rows=[], used=[], flags=[])  # of the last reduction
-        self._metric_parts: list[bytes] = []  # likewise
+        self._exchange = Exchange(manager, state.device())
+        self._protocol = StepProtocol(manager, self._reducer, self._exchange)
+        self._tally = NO_TALLY  # of the last reduction
+        self._rows: list[Row] = []  # likewise, by member
+        self._messages: list[_Message] = []
         self._summary: State | None = None  # what a joining peer previews
         self._heals = HealTracker()
         self._early = EarlyReduction(manager, state, self.ddp)
@@ -161,7 +167,7 @@ class SyncStep(Step):
 
     def expect_backward(self, last: bool = True) -> None:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
-        may_be_steady = self._committed_in is not None and self.phase is not StepPhase.REQUESTED
+        may_be_steady = self._protocol.may_be_steady and self.phase is not StepPhase.REQUESTED
         overlaps = self._early.is_allowed(self._heals.commits)
         if last and may_be_steady and overlaps:
             self._reducer.watch(self._request_launch)
@@ -175,7 +181,7 @@ class SyncStep(Step):
         """
         self._roll_back_and_request_quorum()
         has_quorum = self._early.poll_quorum(is_worth_waiting=needed)
-        return has_quorum and self._is_steady()
+        return has_quorum and self._protocol.is_steady()
 
     def _roll_back_and_request_quorum(self) -> None:
         """Requests the quorum once per vote, after rolling the state back to that of the last commit."""
@@ -197,12 +203,6 @@ class SyncStep(Step):
         self.manager.serves_copies_early = self.loop_total is not None
         self.manager.start_quorum()
 
-    def _is_steady(self) -> bool:
-        quorum = self.manager.last_quorum
-        has_same_members = quorum.quorum_id == self._committed_in
-        all_are_up_to_date = quorum.max_world_size == quorum.replica_world_size
-        return bool(has_same_members and all_are_up_to_date)
-
     def _load_peer_state(self, state: State) -> None:
         if not self._heals.is_healed:  # torchft passes it again at the vote
             self.state.load_from_peer(state)
@@ -218,8 +218,8 @@ class SyncStep(Step):
         self._roll_back_and_request_quorum()
         self.manager.serve_copies_until_quorum()
         self.manager.wait_quorum()
-        self.steady = self._is_steady()
-        self._steady_steps = self._steady_steps + 1 if self.steady else 0
+        self._protocol.begin()
+        self.steady = self._protocol.steady_steps > 0
         self.nonfinite = NonFiniteSource.NOWHERE
         self.applies = False
         valid = True
@@ -289,109 +289,81 @@ class SyncStep(Step):
 
     # -- the reduction
 
-    def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
+    def reduce(self, batches: int, flags: torch.Tensor | None = None) -> list[float]:
         """Sums the gradients across replicas, and rejects the step if they must not be applied.
 
         Args:
             batches: How many gradients this replica has summed.
-            attachment: The size of what this rank will pass to `exchange`.
             flags: A vector on the device to sum along with the gradients.
 
         Returns:
-            The sum of `flags`.
+            The sum of `flags`, or nothing if the step has failed.
         """
+        return self._reduce(batches, flags, position=b"")
+
+    def _reduce(self, batches: int, flags: torch.Tensor | None, position: bytes) -> list[float]:
+        self._reducer.finish()  # the host's part of this takes long, so it precedes the first wait for a GPU
         # The digest costs a pass over the weights.
-        compares_states = self._steady_steps <= 1 and self.member[1] > 1
+        compares_states = self._protocol.steady_steps <= 1 and self.member[1] > 1
         digests = json.dumps(self.state.digests(), sort_keys=True).encode() if compares_states else b""
-        metrics = self.metrics.encode()
-        row = Row(
-            batches=batches,
-            age=NOT_UP_TO_DATE if self.jumped else 1 + self._heals.commits,
-            unverified=self._heals.trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
-            digest=zlib.crc32(digests),
-            digests=len(digests),
-            learning_rate=self.state.learning_rate(),
-            attachment=attachment,
-            metrics=len(metrics),
-            failed_writes=self.failed_writes.count(),
-        )
-        self._sums = self._sum(row, flags)
-        if not self.failed and any(other.edited for other in self._sums.rows):  # the early sums are outdated
+        message = _Message(digests, self.metrics.encode(), position)
+        self._run_tally(batches, flags, message)
+        if self._tally.is_outdated:
             self._early.pause(self._heals.commits)
             self._reducer.discard()
-            self._sums = self._sum(row, flags)
-        if not self.failed:
-            self._reject_differing_states(digests)
+            self._reducer.finish()
+            self._run_tally(batches, flags, message)
+        if self._tally is not NO_TALLY:
+            self._reject_differing_states()
             self.nonfinite = self._reject_unusable_gradients()
-        self._metric_parts = self._gather(metrics, [other.metrics for other in self._sums.rows])
         self.applies = not self.failed
-        return self._sums.flags
+        return self._tally.flags
 
-    def _sum(self, row: Row, flags: torch.Tensor | None) -> _Sums:
-        """Reduces the remaining buckets, and everything else in one more collective."""
-        nonfinite_and_edited = self._reducer.launch_rest()
-        self._reducer.wait()  # the host's part of this takes long, so it precedes the first wait for a GPU
-        used = [parameter.grad is not None for parameter in self._reducer.parameters]
-        own_arrivals = self._reducer.arrivals()
-        table = collectives.own_row(self.manager, row, self.state.device())
-        # These are the first fields of a Row. They are written on the device, so that the host need not wait for them.
-        table[self.member[0], : len(nonfinite_and_edited)] = nonfinite_and_edited
-        parts = [table.view(-1), table.new_tensor(used), table.new_tensor(own_arrivals)]
-        parts.append(table.new_zeros(0) if flags is None else flags.double())
-        total = collectives.sum_across(self.manager, torch.cat(parts))
-        self.manager.fail_step_if_peer_aborted()  # before garbage is taken for the peers' rows
-        cells, counts, arrivals, flag_sums = total.cpu().split([len(part) for part in parts])
-        rows = [Row(*values) for values in cells.view(table.shape).tolist()]
-        self._reducer.reorder(arrivals.tolist())
-        return _Sums(rows=rows, used=counts.tolist(), flags=flag_sums.tolist())
+    def _run_tally(self, batches: int, flags: torch.Tensor | None, message: _Message) -> None:
+        own = Row(
+            age=NOT_UP_TO_DATE if self.jumped else 1 + self._heals.commits,
+            unverified=self._heals.trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
+            learning_rate=self.state.learning_rate(),
+            failed_writes=self.failed_writes.count(),
+        )
+        self._exchange.attach(message.encode())
+        tally = self._protocol.tally(batches, self._reducer.is_nonfinite, own[:-1], flags)  # the digests are text
+        self._tally = tally or NO_TALLY
+        self._messages = [_Message.decode(each) for each in self._exchange.messages] if tally else []
+        reports = zip(self._tally.details, self._messages, strict=True)
+        self._rows = [Row._make([*numbers, each.digests]) for numbers, each in reports]
 
     @property
     def batches(self) -> float:
         """How many gradients the quorum has summed."""
-        return sum(row.batches for row in self._sums.rows)
+        return self._tally.weight
 
-    @property
-    def _own_row(self) -> Row:
-        return self._sums.rows[self.member[0]]
-
-    def _reject_differing_states(self, digests: bytes) -> None:
+    def _reject_differing_states(self) -> None:
         """Rejects the step if a restarted replica differs from the verified replicas.
 
         All members reach the same result. Raises UsageError if this replica is verified, but its learning rate differs
         from that of the oldest verified member.
         """
-        own = self._own_row
-        verified, unverified = split_by_trust(self._sums.rows)
+        own = self._rows[self.member[0]]
+        verified, unverified = heals.split_by_trust(self._rows)
         if not self._heals.compare(own, verified, unverified):
-            rows = self._sums.rows
-            parts = self._gather(digests, [row.digests for row in rows])
-            self.manager.reject(report_differences([row for row in rows if row.digests], parts))
+            self.manager.reject(heals.report_differences(verified, unverified))
         if own in verified:
-            check_learning_rate(own, verified, self._shown_step)
+            heals.check_learning_rate(own, verified, self._shown_step)
 
     def _reject_unusable_gradients(self) -> NonFiniteSource:
         """Rejects the step if it has no gradient, or a non-finite gradient that the loss scale does not explain.
 
         Returns where this rank has seen such a gradient.
         """
-        nonfinite = [row.nonfinite for row in self._sums.rows if row.batches]
+        tally = self._tally
+        nonfinite = list(itertools.compress(tally.nonfinite, tally.weights))
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
-            self.manager.reject("a replica has a non-finite gradient")
-            return NonFiniteSource.IN_REPLICA if self._own_row.nonfinite else NonFiniteSource.IN_QUORUM
+            self.manager.reject(NONFINITE)
+            return NonFiniteSource.IN_REPLICA if tally.nonfinite[self.member[0]] else NonFiniteSource.IN_QUORUM
         return NonFiniteSource.NOWHERE
-
-    def exchange(self, attachment: bytes) -> list[bytes]:
-        """Returns the attachments of all members that have one. Call it after `reduce`."""
-        return self._gather(attachment, [row.attachment for row in self._sums.rows])
-
-    def _gather(self, own: bytes, sizes: Sequence[float]) -> list[bytes]:
-        """Returns the non-empty bytes of all members, given their `sizes`. After a failure, returns none."""
-        if self.failed or not any(sizes):
-            return []
-        parts = collectives.gather_bytes(self.manager, own, self.member[0], list(map(int, sizes)), self.state.device())
-        return [part for part in parts if part]
 
     def broadcast(self, tensors: Sequence[torch.Tensor], is_source: bool) -> list[torch.Tensor]:
         return collectives.broadcast_across(self.manager, tensors, is_source, self.state.device())
@@ -403,9 +375,8 @@ class SyncStep(Step):
 
         After a commit, the gradients are the average. Otherwise they are unchanged.
         """
-        committed = bool(self.manager.should_commit())
+        committed = self._protocol.vote()
         self.phase = StepPhase.COMPUTING
-        self._committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
         self._writers.forget()
         if self.applies:
@@ -423,10 +394,10 @@ class SyncStep(Step):
 
     def _use_sums(self) -> None:
         """Sets the gradients, the metrics and the order of checkpoint writers from the reduction that has committed."""
-        self._writers.update(self._sums.rows)
-        self._reducer.write(self._sums.used, self.batches)
-        self.metrics.publish(self._metric_parts)
-        if self._own_row.batches:
+        self._writers.update(self._rows)
+        self._reducer.write(self._tally.users, self.batches)
+        self.metrics.publish(message.metrics for message in self._messages)
+        if self._tally.weights[self.member[0]]:
             self._nonfinite_steps.on_own_gradient_applied()
 
     def _explain_failed_vote(self) -> NonFiniteSource:
@@ -470,11 +441,8 @@ class SyncStep(Step):
         self.announce(global_batch=False)
         self.skipped_syncs.complete()
         valid = self.join()
-        attachment = b""
-        if self.stream and valid:
-            attachment = self.stream.attachment()
-        self.reduce(batches=1 if valid else 0, attachment=len(attachment))
-        attachments = self.exchange(attachment)
+        position = self.stream.attachment() if self.stream and valid else b""
+        self._reduce(batches=1 if valid else 0, flags=None, position=position)
         committed = self.vote()
         if self.nonfinite is NonFiniteSource.IN_RANK:
             report_nonfinite(self._shown_step)
@@ -482,12 +450,13 @@ class SyncStep(Step):
             was_trained = committed and valid
             is_bad_batch = self.nonfinite >= NonFiniteSource.IN_REPLICA  # reading it again would fail again
             is_done_with_batch = was_trained or is_bad_batch
-            self.stream.end_step(attachments if committed else [], rewind=not is_done_with_batch)
+            positions = [message.position for message in self._messages if committed and message.position]
+            self.stream.end_step(positions, rewind=not is_done_with_batch)
         self.conclude(committed)
 
     def check_averaged(self) -> None:
         """Raises UsageError if all gradients were computed after the reduction."""
-        if any(self._sums.used):
+        if any(self._tally.users):
             return
         if any(parameter.grad is not None for parameter in self._reducer.parameters):
             place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"

@@ -41,13 +41,9 @@ class SaveRequests:
         if manager is None:
             return Assignment(self.unanswered(), is_writer=True)
         request = manager.agreement.request
-        writer = manager.agreement.writer
-        if request:
-            return Assignment(request, writer == self._trainer.info.replica)
-        periodic = self._trainer.group.broadcast(lambda: saver.periodic) if saver else ""
-        if writer is None:
-            return Assignment(periodic, manager.participating_rank() == 0)
-        return Assignment(periodic, writer == self._trainer.info.replica)
+        if not request and saver:
+            request = self._trainer.group.broadcast(lambda: saver.periodic)
+        return Assignment(request, is_writer=manager.agreement.writer == self._trainer.info.replica)
 
     def unanswered(self) -> str:
         """Returns the ID of the request that rank 0 has yet to answer, or ""."""

@@ -89,10 +89,9 @@ class Loop:
 
     def _attach(self, manager):
         manager.replica = self.info.replica
-        manager.replicas = self.info.replicas
         manager.receive_in_place()
         loader = SimpleNamespace(state_dict=dict, load_state_dict=nothing, commit=nothing, plan=nothing)
-        contribution = Contribution(Outlook(1, 1, None), SaveProposal("", False, None), b"")
+        contribution = Contribution(self.info.replica, Outlook(1, 1, None), SaveProposal("", False, None), b"")
         manager.attach([self.model], loader, CPU, lambda: contribution, manager.current_step)
 
     def begin(self):

@@ -1,18 +1,15 @@
-"""The parts of a training step in per-step mode, which per_step.py and constant_batch.py share.
-
-A *try* is one pass through a training step, up to its vote. The *tally* is a small all-reduce in which the members of
-the quorum add up what each has computed in that try.
-"""
+"""What a replica computes in a training step of `titan --mode per-step`, and its weight in the average."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from slurm_ft.train.replicas.collectives import failed_in_any_rank, sum_across
-from slurm_ft.train.titan.averaging import GradientAverager
+from slurm_ft.train.replicas.collectives import failed_in_any_rank
+from slurm_ft.train.replicas.exchange import Number
+from slurm_ft.train.replicas.step_protocol import StepProtocol, Tally, heals_a_member
 from slurm_ft.train.titan.sync import SyncManager
 
 if TYPE_CHECKING:  # the simulation runs this step without torchtitan
@@ -42,7 +39,7 @@ class Members:
     def workers(self) -> list[int]:
         """Returns the members that compute. One that is being healed does so only if its peers have waited for it."""
         members = self._current()
-        if not self._manager.heals_a_member:
+        if not heals_a_member(self._manager):
             return members
         trainer = self._trainer
         known = set(trainer.group.broadcast(lambda: self._of_last_commit))  # ranks may have different donors
@@ -64,7 +61,7 @@ class OwnGradient:
 
     def __init__(self, trainer: TitanReplica, local: LocalStep, invalidate: Callable[[], None]) -> None:
         """`invalidate` keeps the next attempt from resuming from the live state."""
-        self.weight: float | torch.Tensor = 0.0
+        self.weight: Number = 0.0
         self._trainer = trainer
         self._local = local
         self._invalidate = invalidate
@@ -104,28 +101,10 @@ class OwnGradient:
             self._local.streak.reset()
 
 
-class Totals(NamedTuple):
-    """The result of a tally: sums over the members, in the order of the all-reduce.
+class Workload:
+    """Each replica trains its own batches, and has the weight 1. One with a non-finite gradient is left out.
 
-    Attributes:
-        nonfinite: The members whose gradient was not finite.
-        weight: The weights of their gradients. Without any, the step has no update.
-        loss: Their losses.
-        mismatches: The members whose passes gave another result in their replay.
-        used: For each parameter, the members that have a gradient for it.
-        extra: The numbers that the caller has added.
-    """
-
-    nonfinite: float
-    weight: float
-    loss: float
-    mismatches: float
-    used: list[float]
-    extra: list[float]
-
-
-class Tally:
-    """Adds up what the members have computed.
+    Each try calls at most one of `warm_up`, `compute_overlapped` and `compute`. All ranks call each method together.
 
     Attributes:
         saw_nonfinite: Whether a tally of the latest try has shown a non-finite gradient in any member.
@@ -136,78 +115,68 @@ class Tally:
         trainer: TitanReplica,
         manager: SyncManager,
         local: LocalStep,
+        protocol: StepProtocol,
         gradient: OwnGradient,
-        averager: GradientAverager,
     ) -> None:
-        self.saw_nonfinite = False
         self._trainer = trainer
         self._manager = manager
         self._local = local
+        self._protocol = protocol
         self._gradient = gradient
-        self._averager = averager
-
-    def run(self, is_finite: bool, extra: Sequence[float] = ()) -> Totals | None:
-        """Runs a tally as an all-reduce of its own, and waits for it. Returns None if the step has failed."""
-        sums = sum_across(self._manager, self.own_term(not is_finite, extra)).tolist()
-        if failed_in_any_rank(self._manager, self._trainer.group):
-            return None
-        totals = self.read(sums)
-        if totals.mismatches:
-            self._manager.reject("a replica's passes gave another result in their replay")
-            return None
-        return totals
-
-    def own_term(self, nonfinite: bool | torch.Tensor, extra: Sequence[float]) -> torch.Tensor:
-        """Returns the numbers that this replica adds to a tally, on the device."""
-        scalars = [nonfinite, self._gradient.weight, self._local.loss]  # they may be on the device already
-        numbers = [*(0.0 for _ in scalars), self._local.replay.has_mismatch, *self._averager.used(), *extra]
-        term = torch.tensor(numbers, dtype=torch.float64, device=self._trainer.engine.device)
-        for index, value in enumerate(scalars):
-            term[index].fill_(value)
-        return term
-
-    def read(self, sums: list[float]) -> Totals:
-        """Names the sums of all members' terms, and updates `saw_nonfinite`."""
-        nonfinite, weight, loss, mismatches, *rest = sums
-        self.saw_nonfinite |= bool(nonfinite)
-        parameters = len(self._averager.parameters)
-        return Totals(nonfinite, weight, loss, mismatches, used=rest[:parameters], extra=rest[parameters:])
-
-
-class StepParts(NamedTuple):
-    """What a `Workload` works with."""
-
-    trainer: TitanReplica
-    manager: SyncManager
-    local: LocalStep
-    members: Members
-    gradient: OwnGradient
-    tally: Tally
-
-
-class Workload(Protocol):
-    """Decides which batches a replica computes in a training step, and with which weight.
-
-    Each try calls at most one of `warm_up`, `compute_overlapped` and `compute`. All ranks call each method together.
-    """
+        self.members = Members(trainer, manager)
+        self.saw_nonfinite = False
 
     def warm_up(self, batches: Iterator[Any]) -> None:
         """Runs a pass that only compiles the model."""
+        if not self._trainer.is_idle():
+            self._local.compute(batches, 1)
 
     def common_passes(self) -> int:
         """Returns how many passes each member of a steady quorum runs, or 0 if they may differ."""
+        trainer = self._trainer
+        return trainer.gradient_accumulation_steps if trainer.all_have_data else 0
 
     def compute_overlapped(self, batches: Iterator[Any]) -> None:
         """Runs `common_passes` passes and sets the gradient's weight, without waiting for the GPU."""
+        self._local.compute(batches, self._trainer.gradient_accumulation_steps)
+        self._gradient.weight = 1.0
 
     def correction_on_device(self) -> torch.Tensor | None:
         """Returns the factor that turns the plain average of an overlapped step into the weighted one.
 
         It does not wait for the GPU. None stands for a factor of 1.
         """
+        return None
 
-    def compute(self, batches: Iterator[Any]) -> Totals | None:
+    def compute(self, batches: Iterator[Any]) -> Tally | None:
         """Computes and checks this replica's gradient. Returns the last tally, or None if the step has failed."""
+        is_worker = self._trainer.info.replica in self.members.workers()
+        if is_worker and not self._trainer.is_idle():
+            self.compute_overlapped(batches)
+        return self._tally_in_all_ranks(self._gradient.check())
 
-    def conclude(self, totals: Totals) -> None:
+    def conclude(self, tally: Tally) -> None:
         """Counts non-finite steps and sets the loss to log. It runs between the commit and the update."""
+        self._gradient.update_streak()
+        if tally.weight and not self._gradient.weight:  # it has no loss of its own to log
+            self._log_mean_loss(tally)
+
+    def _log_mean_loss(self, tally: Tally) -> None:
+        self._local.loss.fill_(sum(loss for loss, *_ in tally.details) / tally.weight)
+
+    def tally(self, nonfinite: Number, held: Sequence[bool] = ()) -> Tally | None:
+        """Runs a tally. Its details are the loss, whether a replay of the passes has differed, and `held`."""
+        details = [self._local.loss, self._local.replay.has_mismatch, *held]
+        tally = self._protocol.tally(self._gradient.weight, nonfinite, details)
+        self.saw_nonfinite |= tally is not None and any(tally.nonfinite)
+        return tally
+
+    def _tally_in_all_ranks(self, is_finite: bool, held: Sequence[bool] = ()) -> Tally | None:
+        """Runs a tally before the average. Returns None in all ranks if the step has failed in any."""
+        tally = self.tally(not is_finite, held)
+        if failed_in_any_rank(self._manager, self._trainer.group) or tally is None:
+            return None
+        if any(has_mismatch for _, has_mismatch, *_ in tally.details):
+            self._manager.reject("a replica's passes gave another result in their replay")
+            return None
+        return tally

@@ -1,4 +1,4 @@
-"""The parts of ReplicatedOptimizer. sync_step.py has the protocol between replicas and is the place to start.
+"""The parts of ReplicatedOptimizer. sync_step.py has its step with other replicas, and is the place to start.
 loop.py has `steps`, saving.py has `save`, and plain_step.py the step without replicas.
 
 A restarted replica rejoins in four stages:

@@ -10,7 +10,7 @@
 
 In each training step, every rank joins a quorum, averages its gradients with the same rank of the other replicas, and
 votes, so that either all ranks of a replica apply the step or none does. A replica that is behind receives a peer's
-state. sync_step.py has that protocol, and plain_step.py replaces it where there is no Lighthouse.
+state. sync_step.py takes that step, and plain_step.py replaces it where there is no Lighthouse.
 """
 
 from __future__ import annotations

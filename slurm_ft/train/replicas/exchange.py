@@ -8,7 +8,7 @@ sends while an asynchronous quorum heals it, so that member has a row of zeros a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import torch
 
@@ -24,7 +24,7 @@ SPARE_BYTES = 256
 HEADER = 2
 """A row begins with whether its member contributes, and with the size of its message."""
 
-Number = float | torch.Tensor
+Number: TypeAlias = float | torch.Tensor
 """It may be a scalar on the device, for which the host then need not wait."""
 
 

@@ -663,7 +663,7 @@ class FinalTurn(_Message):
 
 
 class Resync(_Message):
-    """Tells a replica whose weights have drifted to copy a peer's state. See train/replicas/resync.py."""
+    """Tells a replica whose weights have drifted to copy a peer's state. See train/replicas/vote_rules.py."""
 
     type: Literal["resync"]
 

@@ -1,4 +1,4 @@
-"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py and replicas/nccl2.py.
+"""Uses the internals of torch.distributed's process groups, for runtime/stopping/nccl_errors.py and replicas/nccl.py.
 
 Importable without torch.
 """

@@ -297,7 +297,7 @@ def share_weights_in_place(fragment: FragmentView) -> None:
 def replace_fragment_sync(
     fragment: FragmentView, compute: Callable[[], None], average: Callable[[], None], exchange: Callable[[], bool]
 ) -> None:
-    """Installs the methods of a FragmentSync (replicas/fragment_sync.py)."""
+    """Installs the methods of a FragmentSync (replicas/local_sgd.py)."""
     target = fragment.target
     if not target._fragment_update_alpha:  # the merge would change nothing
         replace("fragment_sync", target, "_merge_parameters", lambda: None)

@@ -21,6 +21,7 @@ A program that slurm-ft starts also gets these classes when it imports from torc
 from __future__ import annotations
 
 import logging
+import weakref
 from typing import Any
 
 import torch
@@ -29,24 +30,27 @@ from torchft import local_sgd as upstream  # this form works while torchft.local
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import gradients, observer
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
-from slurm_ft.train.replicas.fragment_sync import FragmentSync
+from slurm_ft.train.replicas.collectives import BUCKET_BYTES, buckets, unflatten
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
-from slurm_ft.train.replicas.later_optimizers import refuse_later_optimizers
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.sync_state import SyncEvent
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.guards.libraries import check_libraries
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.state.shards import local, parameters_of
-
-__all__ = ["DiLoCo", "LocalSGD"]
+from slurm_ft.train.state.shards import local, local_shard, parameters_of
+from slurm_ft.train.state.tensor_bytes import is_plain
 
 logger = logging.getLogger(__name__)
 
+__all__ = ["DiLoCo", "LocalSGD"]
+
 MAX_TRIES = 3
+
+_orders: weakref.WeakSet[_StepOrder] = weakref.WeakSet()
 
 
 def retry_failed_syncs(sync: Any) -> None:
@@ -265,3 +269,139 @@ class _RetryingHook:
         self._sync.skip_to_sync()
         for _ in range(self._sync.delay + 1):  # from the start of the all-reduce to its commit
             self._hook(*hook_args)
+
+
+def refuse_later_optimizers(diloco: Any) -> None:
+    """Refuses an optimizer that updates the model after the inner optimizer, with gradients of the same backward pass.
+
+    A sync step runs within the inner optimizer's step and clears the gradients, so the other would lose that update.
+    LocalSGD leaves the gradients alone, and needs no such check. Call it before entering the DiLoCo's context.
+    """
+    order = _StepOrder(diloco)
+    torchft_patches.set_sync_hook(diloco, order.after_inner_step)
+    _orders.add(order)
+    gradients.after_backward.subscribe(_after_backward)
+    observer.before_update.subscribe(_before_update)
+
+
+class _StepOrder:
+    """Judges each optimizer by its first step, so later steps cost nothing for each parameter."""
+
+    def __init__(self, diloco: Any) -> None:
+        self._sync = SyncView(diloco)
+        self._hook = self._sync.step_hook
+        # By ID, because an optimizer need not be hashable.
+        self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._has_stepped = False
+        self._is_resumed = False
+        self.follows_inner_step = False
+        """Whether the inner optimizer has stepped since the last backward pass."""
+
+    def after_inner_step(self, *hook_args: Any) -> None:
+        if not self._has_stepped:  # before a heal can change the step
+            self._is_resumed = self._sync.manager.current_step() > 0
+        self._has_stepped = True
+        self.follows_inner_step = False  # the outer optimizer steps within the hook
+        self._hook(*hook_args)
+        self.follows_inner_step = True
+
+    def before_update(self, optimizer: Any) -> None:
+        if optimizer is self._sync.inner_optimizer or id(optimizer) in self._judged:
+            return
+        if self.follows_inner_step and self._updates_model(optimizer):
+            self._refuse(type(optimizer).__name__)
+        self._judged[id(optimizer)] = optimizer
+
+    def _updates_model(self, optimizer: Any) -> bool:
+        updated = set(parameters_of(optimizer))
+        return any(not updated.isdisjoint(part.module.parameters()) for part in fragments(self._sync.target))
+
+    def _refuse(self, name: str) -> None:
+        inner = type(self._sync.inner_optimizer).__name__
+        text = f"{name} steps after DiLoCo's inner optimizer ({inner}), so it loses its update in each sync step"
+        hint = f"move the step() of {name} before that of the inner optimizer"
+        if not self._is_resumed:
+            raise UsageError(text, hint)
+        warn("later_optimizer", f"{text}; {hint}")
+
+
+def _after_backward() -> None:
+    for order in list(_orders):
+        order.follows_inner_step = False
+
+
+def _before_update(optimizer: Any, step: int) -> None:
+    for order in list(_orders):
+        order.before_update(optimizer)
+
+
+def _fits_in_bucket(weight: torch.Tensor) -> bool:
+    return bool(is_plain(weight) and weight.is_contiguous() and weight.numel() > 0)
+
+
+class FragmentSync:
+    """Gives a DiLoCo sync step the result of torchft's with fewer transfers, and no more GPU memory at its peak.
+
+    torchft uploads the shared weights twice: for the pseudo-gradients, and again for the outer step. Here the first
+    upload stays on the GPU, in the room that torchft's copy of the local weights takes later. torchft also reduces each
+    parameter by itself, or copies them all into buckets. Here the pseudo-gradients are computed directly into buckets.
+
+    A fragment still reduces each parameter by itself with `fragment_sync_delay` or `should_quantize`, or if its
+    parameters are frozen, empty, not contiguous, or on several devices.
+
+    The methods replace three parts of a fragment's sync step. They run in the order in which they are defined.
+    """
+
+    def __init__(self, fragment: FragmentView) -> None:
+        self._fragment = fragment
+        self._buckets: list[torch.Tensor] = []
+        self._uploaded: dict[str, torch.Tensor] = {}
+
+    def _weights(self) -> dict[str, torch.Tensor]:
+        """Returns the local shards, with the largest last."""
+        weights = [(name, local_shard(parameter)) for name, parameter in self._fragment.module.named_parameters()]
+        return dict(sorted(weights, key=lambda item: item[1].nbytes))
+
+    def applies(self) -> bool:
+        """Returns whether the fragment can use this class. Equal ranks of all replicas agree on that."""
+        fragment = self._fragment
+        if fragment.delay or fragment.quantizes:  # the room is needed for activations, or for the quantized copies
+            return False
+        # Nobody clears the gradient of a frozen parameter, so its bucket would never be freed.
+        if not all(parameter.requires_grad for parameter in fragment.module.parameters()):
+            return False
+        weights = self._weights().values()
+        devices = {weight.device for weight in weights}
+        return len(devices) == 1 and all(_fits_in_bucket(weight) for weight in weights)
+
+    def compute_gradients(self) -> None:
+        """Uploads the shared weights, and computes the pseudo-gradients directly into buckets."""
+        fragment = self._fragment
+        fragment.gradients.clear()  # those of a failed try
+        names, weights = zip(*self._weights().items(), strict=True)
+        # The allocator and the timeout of a collective must cope with the largest shard anyway.
+        bucket_bytes = max(BUCKET_BYTES, weights[-1].nbytes)
+        for bucket in buckets(weights, bucket_bytes):
+            members = [weights[index] for index in bucket]
+            elements = sum(member.numel() for member in members)
+            self._buckets.append(members[0].new_empty(elements))
+            for index, gradient in zip(bucket, unflatten(self._buckets[-1], members), strict=True):
+                name = names[index]
+                self._uploaded[name] = fragment.original_parameters[name].to(gradient.device)
+                fragment.gradients[name] = torch.sub(self._uploaded[name], weights[index], out=gradient)
+        # The exchange needs room for one more shard, so the largest is uploaded again.
+        self._uploaded[names[-1]] = fragment.original_parameters[names[-1]]
+
+    def start_averages(self) -> None:
+        """Starts the all-reduce of each bucket."""
+        while self._buckets:
+            self._fragment.pending_work.append(self._fragment.manager.allreduce(self._buckets.pop()))
+
+    def exchange_weights(self) -> bool:
+        """Sets the local weights aside, and gives the model the shared ones. Returns False outside a sync step."""
+        if not self._uploaded:
+            return False
+        for name, weight in self._weights().items():
+            self._fragment.local_parameters[name] = weight.clone()
+            weight.copy_(self._uploaded.pop(name))
+        return True

@@ -35,7 +35,7 @@ from slurm_ft.train.patches.torchft import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import fencing, lighthouse, outsiders, resync, state_checks, survivors, work_time
+from slurm_ft.train.replicas import fencing, lighthouse, survivors, vote_rules, work_time
 from slurm_ft.train.replicas.batch_digests import BatchDigests
 from slurm_ft.train.replicas.default_transport import default_transport, open_directory
 from slurm_ft.train.replicas.failed_syncs import FailedSyncs
@@ -48,11 +48,10 @@ from slurm_ft.train.replicas.healing.catch_up.provider import Provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, fabric
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.quorum_client import QuorumClient
-from slurm_ft.train.replicas.reduction_check import check_reductions
 from slurm_ft.train.replicas.reductions import Reductions
-from slurm_ft.train.replicas.save_waiver import SaveWaiver
 from slurm_ft.train.replicas.streams import OneStreamWork
 from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
+from slurm_ft.train.replicas.vote_rules import SaveWaiver, check_reductions
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic
@@ -171,7 +170,7 @@ class Manager(ManagerBase):
         if watched := survivors.watched(self):
             self._watch_collectives(watched, directory)
         self._heal_barrier = HealBarrier(self, self._watchdog)
-        self._resync = resync.ResyncRequest(self._view.rank)
+        self._resync = vote_rules.ResyncRequest(self._view.rank)
         torchft_patches.log_first_error_only(self)
         if self.joining:
             self.on_sync_event(SyncEvent.FELL_BEHIND)
@@ -578,7 +577,9 @@ class Manager(ManagerBase):
         self._fail_step(f"{', '.join(missing)} may have committed, and is not in this quorum")
 
     def _missing_members(self) -> list[str]:
-        return outsiders.find_required(self.required_members, self.members, is_fenced=self._fence is not None)
+        return vote_rules.find_required_outsiders(
+            self.required_members, self.members, is_fenced=self._fence is not None
+        )
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context whose duration straggler detection does not count as this rank's work."""
@@ -694,7 +695,7 @@ class Manager(ManagerBase):
         self._reject_nonfinite_gradients()
         self.fail_step_if_peer_aborted()
         if self.errored() is None and self._resync.take(self.last_quorum):  # after the last collective
-            self.reject(resync.REASON)
+            self.reject(vote_rules.RESYNC_REASON)
 
         # torchft commits if the quorum has enough replicas, and no rank of this replica has recorded an error.
         # A quorum that lacks a replica may also need the controller's confirmation (fencing.py).
@@ -760,7 +761,7 @@ class Manager(ManagerBase):
         """
         if self._view.quorum_future is not None:
             self.wait_quorum()
-        if state_checks.would_use_torn_state(self._view.transport, self.errored):
+        if vote_rules.would_use_torn_state(self._view.transport, self.errored):
             message = "a transfer has partly overwritten this rank's state, and no peer can heal it"
             self._fail_step_fatally(TornStateError(message))
         try:
@@ -778,10 +779,10 @@ class Manager(ManagerBase):
         if quorum is None or self.errored() is not None:
             return
         is_fenced = self._fence is not None
-        state_checks.require_healed(quorum, self.current_step(), self.lineage if is_fenced else None)
+        vote_rules.require_healed(quorum, self.current_step(), self.lineage if is_fenced else None)
         if is_fenced:  # the controller then knows who has a state
             return
-        others = state_checks.find_possibly_trained(quorum.max_step, self.members)
+        others = vote_rules.find_possibly_trained(quorum.max_step, self.members)
         if others:
             self._fail_step(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
 

@@ -5,7 +5,7 @@ collective waits for it while holding the lock that `abort` needs. So the group 
 handling, and connects in a thread that can be left behind. torchft's timers and survivors.py do the aborting.
 
 The thread is abandoned when a member is lost or cannot connect, or after SETUP_TIMEOUT. Unless the user has changed
-that variable, later groups get a shorter limit (setup_limit.py). RCCL 2.27.7 blocks while it connects, so an abandoned
+that variable, later groups get a shorter limit (group_setup.py). RCCL 2.27.7 blocks while it connects, so an abandoned
 thread may keep a core busy.
 
 Importing this module needs only the standard library.
@@ -13,20 +13,22 @@ Importing this module needs only the standard library.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent import futures
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from slurm_ft.train.patches import process_groups
 from slurm_ft.train.patches import torchft as torchft_patches
-from slurm_ft.train.replicas import nccl2
-from slurm_ft.train.replicas.abort_relay import AbortRelay
-from slurm_ft.train.replicas.guarded_group import GuardedGroup
-from slurm_ft.train.replicas.setup_limit import SetupLimit, limit_of
+from slurm_ft.train.patches.torchft import ProcessGroupAborted
+from slurm_ft.train.replicas.group_setup import SetupLimit, limit_of
 from slurm_ft.train.runtime.stopping import nccl_errors
 
 GROUP_ENVIRONMENT = {
@@ -47,6 +49,17 @@ POLL_INTERVAL = 0.01
 
 _relays: dict[Any, AbortRelay] = {}
 """The relay of each torchft process group's last quorum."""
+
+ABORT_KEY = "slurm_ft_aborted"
+MIN_RELAY_INTERVAL = 0.25
+RELAY_POLLS_PER_SECOND = 64
+"""The limit for all members of a group together."""
+
+LAUNCH_SECONDS = 1.0
+"""How long an abort waits for a running call. A slower one waits for the lost peer, and only the abort can end it."""
+
+_nccl2_device: ContextVar[Any] = ContextVar("device", default=None)
+"""The GPU of the group that this thread creates for torchft. The script's own groups keep torch's choice."""
 
 
 def install(module: Any, aborted: Callable[[], bool]) -> None:
@@ -129,7 +142,7 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     group = None
     try:
         torch.cuda.set_device(device)
-        group = nccl2.adapted(create) if nccl2.is_in_use() else GuardedGroup(create())
+        group = create_nccl2_group(create) if uses_nccl2() else GuardedGroup(create())
         stream = torch.cuda.Stream(priority=streams.priority())  # does not wait for the kernels of the training step
         with torch.cuda.stream(stream):
             group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()
@@ -144,3 +157,143 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
             result.set_exception(error)
         if group is not None:
             group.abort()
+
+
+class AbortRelay:
+    """Passes the abort of a group on to its `size` members: calls `abort()` when another one has failed.
+
+    gloo closes its sockets, so its peers fail at once. NCCL's peers keep waiting until their timeout, and the
+    controller cannot help, because no process has died. So a member that aborts sets a key in the quorum's store, which
+    all poll.
+    """
+
+    def __init__(self, store: Any, size: int, abort: Callable[[], None]) -> None:
+        self.lock = threading.RLock()
+        """Held during an abort, so that it cannot hit the group of the next quorum."""
+        self._store = store
+        self._abort = abort
+        self._interval = max(MIN_RELAY_INTERVAL, size / RELAY_POLLS_PER_SECOND)
+        self._closed = threading.Event()
+        self._failed = False
+        self._thread = threading.Thread(target=self._run, name="slurm-ft abort relay", daemon=True)
+        atexit.register(self._join)  # a thread that returns from torch during finalization crashes the process
+        self._thread.start()
+
+    def __enter__(self) -> None:
+        """An exception in the enclosed block counts as this member's failure."""
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        self.close(failed=error_type is not None)
+
+    def close(self, failed: bool) -> None:
+        """Stops polling. With `failed`, notifies the other members in the background."""
+        self._failed |= failed
+        self._closed.set()
+
+    def _join(self) -> None:
+        self._closed.set()
+        self._thread.join(1.0)
+
+    def _run(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the store's replica has exited, which the controller handles
+            while not self._closed.wait(self._interval):
+                if self._store.check([ABORT_KEY]):
+                    with self.lock:
+                        if not self._closed.is_set():
+                            self._abort()
+                    break
+            if self._failed:
+                self._store.set(ABORT_KEY, "1")
+        atexit.unregister(self._join)
+
+
+class GuardedGroup:
+    """Forwards all methods to a process group, and prevents it from being aborted in the middle of a call.
+
+    An abort comes from another thread, and frees the communicator. Neither of torch's backends guards against that. The
+    original one polls the freed communicator for the end of the launch, until TORCH_NCCL_NONBLOCKING_TIMEOUT. nccl2
+    uses the freed memory, in a collective or in a second abort.
+    """
+
+    def __init__(self, group: Any) -> None:
+        self._group = group
+        self._is_aborted = False
+        self._calling = threading.Lock()
+        self._aborting = threading.Lock()
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._group, name)
+        if not callable(attribute):
+            return attribute
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with self._calling:
+                if self._is_aborted:
+                    raise ProcessGroupAborted
+                result = attribute(*args, **kwargs)
+            self._on_result(result)
+            return result
+
+        return call
+
+    def abort(self) -> None:
+        """Aborts the group once, after a short wait for a running call."""
+        with self._aborting:
+            if self._is_aborted:
+                return
+            self._is_aborted = True
+            if self._calling.acquire(timeout=LAUNCH_SECONDS):
+                self._calling.release()
+            self._group.abort()
+            self._on_aborted()
+
+    def _on_result(self, result: Any) -> None:
+        """Lets a subclass see what a call has returned."""
+
+    def _on_aborted(self) -> None:
+        """Lets a subclass clean up, once."""
+
+
+def uses_nccl2() -> bool:
+    """Returns whether torchft's NCCL groups have torch's nccl2 backend, as they do from torch 2.16 on."""
+    import torch
+
+    nccl2 = getattr(torch.distributed.distributed_c10d, "ProcessGroupNCCL2", None)
+    return nccl2 is not None and getattr(torch.distributed, "ProcessGroupNCCL", None) is nccl2
+
+
+def create_nccl2_group(create: Callable[[], Any]) -> GuardedGroup:
+    """Calls torchft's `create()` for a process group on the current GPU, and returns the group that it is to use.
+
+    nccl2 ignores the current GPU, and derives one from the global rank, which torchft counts across the replicas.
+    """
+    import torch
+
+    process_groups.default_nccl2_device(torch.distributed.ProcessGroupNCCL, _nccl2_device.get)
+    token = _nccl2_device.set(torch.device("cuda", torch.cuda.current_device()))
+    try:
+        return Nccl2Group(create())
+    finally:
+        _nccl2_device.reset(token)
+
+
+class Nccl2Group(GuardedGroup):
+    """A GuardedGroup whose Works keep the group alive.
+
+    nccl2's Works point to the group without owning it, and torchft frees the group right after an abort.
+    """
+
+    def _on_result(self, result: Any) -> None:
+        if hasattr(result, "wait"):
+            _keep_alive(self._group, owner=result)
+
+    def _on_aborted(self) -> None:
+        # Frees the tensors of unfinished Works, and raises their error. torch warns about a group that lacks it.
+        with self._calling, contextlib.suppress(RuntimeError):
+            self._group.shutdown()
+
+
+def _keep_alive(group: Any, owner: Any) -> None:
+    """Keeps `group` alive for as long as `owner` exists, as the argument of a finalizer that does nothing."""
+    finalizer = weakref.finalize(owner, lambda _: None, group)
+    finalizer.atexit = False

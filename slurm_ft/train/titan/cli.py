@@ -153,7 +153,7 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     from slurm_ft.train.runtime.progress import report_phase
     from slurm_ft.train.runtime.rank_info import RankInfo
     from slurm_ft.train.titan.config import build
-    from slurm_ft.train.titan.finish_marker import is_finished
+    from slurm_ft.train.titan.start import is_finished
     from slurm_ft.train.titan.trainer import Trainer
 
     # ruff: isort: split

@@ -35,7 +35,6 @@ from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.early_syncs import EarlySyncs
-from slurm_ft.train.titan.finish_marker import is_finished
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.modes import Mode, choose_mode
@@ -44,7 +43,7 @@ from slurm_ft.train.titan.reports import Reports
 from slurm_ft.train.titan.restorer import Restorer
 from slurm_ft.train.titan.save_agreement import SaveProposal
 from slurm_ft.train.titan.semi_sync import connect
-from slurm_ft.train.titan.start import LateStart, Start, StartMode, probe_peers
+from slurm_ft.train.titan.start import LateStart, Start, StartMode, is_finished, probe_peers
 from slurm_ft.train.titan.step_counter import StepCounter
 from slurm_ft.train.titan.storage import TitanStorage
 from slurm_ft.train.titan.sync import Contribution, SyncManager

@@ -22,7 +22,7 @@ from torchft.coordination import LighthouseServer
 from slurm_ft.run_folder import jit_files
 from slurm_ft.train import hooks
 from slurm_ft.train.patches import process_groups
-from slurm_ft.train.replicas import guarded_group, survivors, watching
+from slurm_ft.train.replicas import nccl, survivors, watching
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import connections
 from slurm_ft.train.runtime.stopping import nccl_errors
@@ -322,7 +322,7 @@ def abort_comes_during_a_launch():
     """A non-blocking launch polls its communicator, and would end with a timeout if that were freed meanwhile."""
     os.environ["RIG_LAUNCH_MS"] = "300"
     os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"] = "20"
-    guarded_group.LAUNCH_SECONDS = TIMEOUT
+    nccl.LAUNCH_SECONDS = TIMEOUT
     group = group_of_one()
     abort = threading.Timer(0.1, group.abort)
     abort.start()

@@ -19,9 +19,9 @@ from torch.overrides import TorchFunctionMode
 from slurm_ft.core.memory import MemoryWorkload
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.train import keep
-from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up import coordinator, offers, provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
+from slurm_ft.train.replicas.local_sgd import FragmentSync
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
 from slurm_ft.train.state.shards import wait_for_gpu

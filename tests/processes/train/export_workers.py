@@ -251,8 +251,7 @@ def assert_other_versions_work_or_are_named():
 
     from slurm_ft.errors import UsageError
     from slurm_ft.train.patches.titan import upstream
-    from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
-    from slurm_ft.train.titan.description import Description
+    from slurm_ft.train.titan.description import PYTHON, ConfigPickle, Description
 
     def stored(pickled):
         return Description.from_bytes(Description({}, pickled, "float32").to_bytes())

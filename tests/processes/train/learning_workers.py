@@ -107,10 +107,10 @@ def _model(kind):
 def _split(model, count, named=(), pipeline=False):
     from torchtitan.experiments.torchft.diloco import fragment_llm
 
-    from slurm_ft.train.titan.fragments import split
+    from slurm_ft.train.titan.semi_sync import split_into_fragments
 
     tolerance = SimpleNamespace(num_fragments=count, module_fqns_per_model_fragment=list(named))
-    return split(None if pipeline else fragment_llm, model, tolerance, len(model.layers))
+    return split_into_fragments(None if pipeline else fragment_llm, model, tolerance, len(model.layers))
 
 
 def each_parameter_is_in_one_fragment(kind):

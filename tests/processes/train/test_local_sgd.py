@@ -21,7 +21,7 @@ torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torc
 
 from slurm_ft.errors import UsageError  # noqa: E402
 from slurm_ft.node.rank_command import rank_argv  # noqa: E402
-from slurm_ft.train.replicas import fragment_sync, lighthouse, local_sgd, outsiders  # noqa: E402
+from slurm_ft.train.replicas import lighthouse, local_sgd, vote_rules  # noqa: E402
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
 from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
 from slurm_ft.train.replicas.quorum_client import QuorumClient  # noqa: E402
@@ -128,7 +128,7 @@ def test_delayed_sync_is_retried_at_once(parts: int, delay: int) -> None:
 def test_buckets_give_the_weights_of_torchft(
     monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], is_frozen: bool, reductions: int
 ) -> None:
-    monkeypatch.setattr(fragment_sync, "BUCKET_BYTES", 60)
+    monkeypatch.setattr(local_sgd, "BUCKET_BYTES", 60)
 
     def make(kind: type[Any], manager: Manager, model: Any, inner: Any, **changes: Any) -> Any:
         model[0].bias.requires_grad = not is_frozen
@@ -289,7 +289,7 @@ def test_only_live_members_are_required(
     view = None if heartbeats is None else lighthouse.LighthouseStatus(heartbeats=heartbeats)
     monkeypatch.setattr(lighthouse, "fetch_status", lambda url: view)
     now = time.monotonic()
-    monkeypatch.setattr(outsiders, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(vote_rules, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(ft.survivors, "lost", {name: now - ago for name, ago in reported_lost.items()})
     assert bare(1, 1, ["a"], required_members=frozenset({"a", "b", "d"}))._missing_members() == absent
 

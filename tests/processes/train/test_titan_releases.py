@@ -101,7 +101,7 @@ def test_the_stock_recipe_for_lora_runs_on_a_cpu(in_fork):
 
 def _export_finds_the_moved_attention():
     from slurm_ft.train.patches.titan.v0_5 import attention
-    from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
+    from slurm_ft.train.titan.description import PYTHON, ConfigPickle
 
     for package, writer in itertools.product(("v0_4", "engine"), (PYTHON, "3.9")):
         stored = f"cslurm_ft.train.patches.titan.{package}.attention\nMaskedAttention\n.".encode()
@@ -117,7 +117,7 @@ def _another_release_is_named(folder):
     from slurm_ft.train import notices
     from slurm_ft.train.patches.versions import find_version
     from slurm_ft.train.titan import description
-    from slurm_ft.train.titan.config_pickle import ConfigPickle
+    from slurm_ft.train.titan.description import ConfigPickle
 
     warnings = {}
     notices.forward_warnings(warnings.__setitem__)

@@ -372,7 +372,7 @@ def stock_fields_hold():
 
     torchtitan_compat.has_accelerator = lambda: True
     logged = []
-    titan_config.changes.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
+    titan_config.adjustments.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
     config = _config("--config", "llama3_8b", "--batch-size", "2", replicas=16, ranks=8)
     ours = dict(_fields(config.to_dict()))
     stock = dict(_fields(find_config("llama3_8b")().to_dict()))

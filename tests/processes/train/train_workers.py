@@ -24,7 +24,7 @@ from slurm_ft.train.runtime.communication.collectives import new_group
 from slurm_ft.train.runtime.communication.connections import open_connections, shut_down
 from slurm_ft.train.runtime.progress import channel
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.titan import finish_marker
+from slurm_ft.train.titan import start as titan_start
 from slurm_ft.train.titan.save_agreement import Agreement
 from tests.support.waiting import STARTUP, wait_until
 
@@ -371,9 +371,9 @@ def late_store() -> None:
     from torch.distributed import TCPStore
     from torchft import process_group
 
-    from slurm_ft.train.replicas import quorum_store
+    from slurm_ft.train.replicas import group_setup
 
-    quorum_store.install(process_group)
+    group_setup.patch_store(process_group)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -640,16 +640,16 @@ def run_ends(folder: str) -> None:
     from pathlib import Path
 
     info = RankInfo(fault_tolerant=True, run=Path(folder))
-    assert not finish_marker.is_finished(info, 10)
+    assert not titan_start.is_finished(info, 10)
     session = Path(folder) / "session.json"
-    finish_marker.mark_finished(info, 10)
-    assert finish_marker.is_finished(info, 10)  # a folder without a session, of a rank that was started by hand
+    titan_start.mark_finished(info, 10)
+    assert titan_start.is_finished(info, 10)  # a folder without a session, of a rank that was started by hand
     session.write_text('{"id": "first"}')
-    finish_marker.mark_finished(info, 10)
-    assert finish_marker.is_finished(info, 10) and not finish_marker.is_finished(info, 11)
+    titan_start.mark_finished(info, 10)
+    assert titan_start.is_finished(info, 10) and not titan_start.is_finished(info, 11)
     session.write_text('{"id": "second"}')
-    assert not finish_marker.is_finished(info, 10)
-    finish_marker.mark_finished(RankInfo(), 10)  # no run folder: nothing happens
+    assert not titan_start.is_finished(info, 10)
+    titan_start.mark_finished(RankInfo(), 10)  # no run folder: nothing happens
 
 
 def end_without_a_disk(folder: str) -> None:
@@ -659,11 +659,11 @@ def end_without_a_disk(folder: str) -> None:
     info = RankInfo(fault_tolerant=True, run=Path(folder))
     (Path(folder) / "titan").touch()
     records: list[logging.LogRecord] = []
-    finish_marker.logger.addFilter(lambda record: records.append(record) or False)
-    finish_marker.mark_finished(info, 10)
+    titan_start.logger.addFilter(lambda record: records.append(record) or False)
+    titan_start.mark_finished(info, 10)
     [warning] = records
     assert warning.levelname == "WARNING" and "finished.json: File exists" in warning.getMessage()
-    assert not finish_marker.is_finished(info, 10)
+    assert not titan_start.is_finished(info, 10)
 
 
 def steps_are_counted() -> None:
@@ -910,7 +910,6 @@ def rank_info() -> None:
 def starts() -> None:
     """A member of the last quorum counts as training only after a new heartbeat."""
     from slurm_ft.train.replicas import lighthouse
-    from slurm_ft.train.titan import start as titan_start
 
     now = 0.0
 

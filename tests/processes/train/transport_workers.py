@@ -621,8 +621,8 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     import torchft
 
     from slurm_ft.train import ft
-    from slurm_ft.train.replicas.save_waiver import SaveWaiver
     from slurm_ft.train.replicas.sync_state import SyncState
+    from slurm_ft.train.replicas.vote_rules import SaveWaiver
 
     manager = object.__new__(ft.Manager)
     manager._errored = None

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
-from slurm_ft.train.replicas import guarded_group, nccl2
+from slurm_ft.train.replicas import nccl
 from tests.support.waiting import STARTUP, wait_until
 
 
@@ -42,7 +42,7 @@ class Group:
 
 @pytest.mark.parametrize(
     ("guard_class", "calls"),
-    [(guarded_group.GuardedGroup, ["abort"]), (nccl2.Nccl2Group, ["abort", "shutdown"])],
+    [(nccl.GuardedGroup, ["abort"]), (nccl.Nccl2Group, ["abort", "shutdown"])],
 )
 def test_aborted_group_is_not_called_again(guard_class, calls):
     group = Group()
@@ -56,9 +56,9 @@ def test_aborted_group_is_not_called_again(guard_class, calls):
 
 
 def test_abort_waits_for_a_launch(monkeypatch):
-    monkeypatch.setattr(guarded_group, "LAUNCH_SECONDS", STARTUP)
+    monkeypatch.setattr(nccl, "LAUNCH_SECONDS", STARTUP)
     group = Group()
-    guard = nccl2.Nccl2Group(group)
+    guard = nccl.Nccl2Group(group)
     with ThreadPoolExecutor() as threads:
         threads.submit(guard.allreduce)
         wait_until(lambda: group.calls)
@@ -69,9 +69,9 @@ def test_abort_waits_for_a_launch(monkeypatch):
 
 
 def test_abort_ends_a_launch_that_waits_for_a_peer(monkeypatch):
-    monkeypatch.setattr(guarded_group, "LAUNCH_SECONDS", 0)
+    monkeypatch.setattr(nccl, "LAUNCH_SECONDS", 0)
     group = Group()
-    guard = nccl2.Nccl2Group(group)
+    guard = nccl.Nccl2Group(group)
     with ThreadPoolExecutor() as threads:
         threads.submit(guard.allreduce)
         wait_until(lambda: group.calls)
@@ -82,7 +82,7 @@ def test_abort_ends_a_launch_that_waits_for_a_peer(monkeypatch):
 def test_work_owns_its_group():
     group = Group()
     group.may_return.set()
-    work = nccl2.Nccl2Group(group).allreduce()
+    work = nccl.Nccl2Group(group).allreduce()
     reference = weakref.ref(group)
     del group
     assert reference() is not None

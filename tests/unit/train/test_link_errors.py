@@ -8,7 +8,7 @@ import pytest
 
 from slurm_ft.core import vote_errors
 from slurm_ft.train.patches.torchft import ProcessGroupAborted
-from slurm_ft.train.replicas import setup_limit
+from slurm_ft.train.replicas import group_setup
 from slurm_ft.train.runtime.progress import describe_error
 from slurm_ft.wire.peer_stream import PeerRefused
 
@@ -55,7 +55,7 @@ def test_an_abort_is_no_cause(error):
 
 
 def test_the_time_to_connect_follows_earlier_setups():
-    limit = setup_limit.SetupLimit()
+    limit = group_setup.SetupLimit()
     seen = [limit.seconds]
     for event in (lambda: limit.on_connected(8), limit.on_expired, lambda: limit.on_connected(2)):
         event()

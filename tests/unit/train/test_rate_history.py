@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from slurm_ft.train.replicas.optimizer.rate_history import RateHistory
+from slurm_ft.train.replicas.optimizer.schedulers import RateHistory
 
 RESUMED_AT = 20
 SCHEDULES = {

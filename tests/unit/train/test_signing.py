@@ -81,7 +81,7 @@ REVIEWED = {
     "train/single_replica/state/rank_state.py": (5, KEPT),
     "train/state/tensor_bytes.py": (2, UTILITY),
     "train/state/training_state.py": (2, KEPT),
-    "train/titan/config_pickle.py": (1, FILE),
+    "train/titan/description.py": (1, FILE),
     "train/titan/data/committed.py": (2, POSITION),
     "train/titan/data/loader.py": (1, POSITION),
     "train/titan/data/micro_batches.py": (1, POSITION),

@@ -11,7 +11,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
-from slurm_ft.train.replicas.optimizer.stray_weights import StrayWeights
+from slurm_ft.train.replicas.optimizer.unsaved_state import StrayWeights
 from slurm_ft.train.runtime import progress
 
 

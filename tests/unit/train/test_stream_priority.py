@@ -10,7 +10,7 @@ import torch
 pytest.importorskip("torchft")
 
 from slurm_ft.train.replicas import nccl, streams, watchdog
-from slurm_ft.train.replicas.setup_limit import SetupLimit
+from slurm_ft.train.replicas.group_setup import SetupLimit
 
 VARIABLE = "TORCH_NCCL_HIGH_PRIORITY"
 

@@ -19,7 +19,7 @@ import pytest
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.timeouts import rank_timeouts
 from slurm_ft.train import notices
-from slurm_ft.train.replicas import quorum_store, survivors
+from slurm_ft.train.replicas import group_setup, survivors
 from slurm_ft.train.runtime.communication.connections import shut_down
 from tests.support.waiting import wait_until
 
@@ -336,7 +336,7 @@ def dead() -> Iterator[str]:
 @pytest.mark.parametrize("when", ["before", "meanwhile"])
 def test_abort_stops_waiting_for_a_dead_store(dead, peer, when) -> None:
     stores = Stores()
-    quorum_store.install(stores)
+    group_setup.patch_store(stores)
     watched = survivors.WatchedManager(ProcessGroupGloo(peer))
     watched.on_quorum(["replica_0:aaaa", "replica_1:bbbb"])
     gone = "replica_1:bbbb"
@@ -360,7 +360,7 @@ def test_abort_stops_waiting_for_a_dead_store(dead, peer, when) -> None:
 
 def test_the_next_quorum_may_make_a_group_again(peer) -> None:
     stores = Stores()
-    quorum_store.install(stores)
+    group_setup.patch_store(stores)
     watched = survivors.WatchedManager(ProcessGroupGloo(peer))
     watched.on_quorum(["replica_0:aaaa", "replica_1:bbbb"])
     watched.abort_member("replica_1:bbbb")
@@ -371,23 +371,23 @@ def test_the_next_quorum_may_make_a_group_again(peer) -> None:
 
 def test_dead_store_times_out(dead) -> None:
     stores = Stores()
-    quorum_store.install(stores)
+    group_setup.patch_store(stores)
     with pytest.raises(ConnectionRefusedError):
         stores.create_store_client(dead, timeout=timedelta(seconds=0.2))
 
 
 def test_store_client_retries_then_gets_the_full_timeout(peer) -> None:
     stores = Stores(works=3)
-    quorum_store.install(stores)
+    group_setup.patch_store(stores)
     address = "{}:{}/a/prefix".format(*peer.server.getsockname())
     assert stores.create_store_client(address, timeout=timedelta(seconds=60)) is stores
-    assert stores.tries == [timedelta(seconds=quorum_store.CONNECT_TIMEOUT)] * 3
+    assert stores.tries == [timedelta(seconds=group_setup.STORE_CONNECT_TIMEOUT)] * 3
     assert stores.timeout == timedelta(seconds=60)
 
 
 def test_last_store_error_is_raised(peer) -> None:
     stores = Stores(works=10**9)
-    quorum_store.install(stores)
+    group_setup.patch_store(stores)
     address = "{}:{}/a/prefix".format(*peer.server.getsockname())
     with pytest.raises(RuntimeError, match="timed out"):
         stores.create_store_client(address, timeout=timedelta(0))

@@ -113,7 +113,7 @@ class HealBarrier:
     def _failure(self) -> Exception | None:
         """Returns the error that would end the collective too, if any.
 
-        A member whose heal fails aborts its group, and abort_relay.py then aborts this one.
+        A member whose heal fails aborts its group, and nccl.py then aborts this one.
         """
         if self._watched is not None and self._watched.aborted:
             return ConnectionAbortedError("a member of this quorum was lost")

@@ -22,13 +22,12 @@ from slurm_ft.train.patches.torch_internals import fsdp_meshes, has_shards
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.on_save import on_save_by_default
 from slurm_ft.train.recovery.saver import DEFAULT_INTERVAL, local_saver
-from slurm_ft.train.replicas.optimizer import early_end, old_results
+from slurm_ft.train.replicas.optimizer import checkpoint_folder, early_end
 from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
 from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler
-from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
-from slurm_ft.train.replicas.optimizer.stray_weights import StrayWeights
+from slurm_ft.train.replicas.optimizer.unsaved_state import BestFiles, StrayWeights
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -180,13 +179,13 @@ class Loop:
             return
         if self._last_save is not None:
             assert self._run is not None
-            old_results.refuse_changed_run(self._run, self._last_save)
+            checkpoint_folder.refuse_changed_run(self._run, self._last_save)
             return
         # A script's own checkpoint may be of the last step, if the job has ended before its final model.
         is_final_model = sync.state.ended_total is not None
         is_model_of_other_training = is_final_model and not folder.has_loaded_one
         if step > self._total or is_model_of_other_training:
-            old_results.refuse_loaded_model(step, self._total)
+            checkpoint_folder.refuse_loaded_model(step, self._total)
 
     def _end_iteration(self, step: int, votes_before: int) -> None:
         """Counts and reports the iteration that began at `step`. Raises UsageError if the loop makes no steps."""

@@ -35,7 +35,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer import accumulation, early_end, rate_history
+from slurm_ft.train.replicas.optimizer import accumulation, early_end, schedulers
 from slurm_ft.train.replicas.optimizer.checkpoint_folder import CheckpointFolder
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.cuda_graphs import GraphGuard
@@ -43,11 +43,11 @@ from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.plain_step import LoneManager, PlainStep, require_only_replica
-from slurm_ft.train.replicas.optimizer.plain_variables import BestFiles, StepReads
 from slurm_ft.train.replicas.optimizer.saving import Save
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.step import Step, StepPhase
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
+from slurm_ft.train.replicas.optimizer.unsaved_state import BestFiles, StepReads
 from slurm_ft.train.runtime import managers, refusal
 from slurm_ft.train.runtime.communication.address import own_address, state_address
 from slurm_ft.train.runtime.rank_info import RankInfo, default_timeouts
@@ -257,7 +257,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         state = self.sync.state
         resumed_at = state.rates.add(self.sync.current_step(), state.learning_rate())
         if resumed_at is not None:
-            refusal.refuse(rate_history.CAUSE.format(resumed_at), rate_history.HINT)
+            refusal.refuse(schedulers.STARTED_OVER.format(resumed_at), schedulers.STARTED_OVER_HINT)
 
     def _check_accumulation(self) -> None:
         if not self.sync.global_batch or not self.sync.state.is_checked:

@@ -11,15 +11,14 @@ from typing import Any
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.recovery.conditions import Conditions
+from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.collectives import checksum
 from slurm_ft.train.replicas.optimizer import json_values
-from slurm_ft.train.replicas.optimizer.known_loaders import KnownLoaders
-from slurm_ft.train.replicas.optimizer.moments import allocate_moments, moment_dtypes
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.partial_states import Rollback, SmallEntries, leaves
-from slurm_ft.train.replicas.optimizer.rate_history import RateHistory
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
-from slurm_ft.train.replicas.optimizer.schedulers import Schedulers
+from slurm_ft.train.replicas.optimizer.schedulers import RateHistory, Schedulers
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.codec import SCALARS
@@ -45,7 +44,7 @@ class ReplicatedState(TrainingState):
         ended_total: In a final model, the total of the `optimizer.steps` that has ended with it, maybe by a `break`.
         was_loaded: Whether it has come from a checkpoint.
         is_checked: False if the training began with a release that lacked the refusals of gradient_order.py and
-            plain_variables.py. They must not strand it.
+            unsaved_state.py. They must not strand it.
     """
 
     def __init__(
@@ -327,3 +326,68 @@ class ReplicatedState(TrainingState):
 
 def _has_checksum(tensor: torch.Tensor) -> bool:
     return type(tensor) is torch.Tensor and tensor.numel() > 0 and not tensor.is_sparse
+
+
+class KnownLoaders:
+    """What identifies the data of an optimizer's GlobalBatchLoaders and StepSamplers.
+
+    It shows if a restarted script gives its loaders other data than the script that wrote the checkpoint.
+
+    A script may create them before or after it loads a checkpoint, so the comparison waits for the first step. One that
+    trains in stages has several, and may resume with one that the checkpoint has not seen: it is not compared.
+    """
+
+    def __init__(self) -> None:
+        self._first: Conditions | None = None
+        self._has_several = False
+        self._expected: tuple[Stamp, str] | None = None
+
+    def add(self, conditions: Conditions) -> None:
+        if self._first is None:
+            self._first = conditions
+        self._has_several |= conditions != self._first
+
+    def conditions(self) -> Conditions:
+        """Returns what identifies the data. That is nothing without a loader, or with loaders of different data."""
+        if self._first is None or self._has_several:
+            return {}
+        return self._first
+
+    def expect(self, saved: Stamp, path: str) -> None:
+        """Remembers the stamp of a checkpoint that was just loaded, for `verify`."""
+        self._expected = saved, path
+        self._has_several |= not saved.conditions  # this process may skip the earlier stages
+
+    def verify(self) -> None:
+        """Compares the loaders with the loaded checkpoint, once. Call it before each sync step.
+
+        In an automatic restart with other data, rank 0 ends the replica before its vote.
+        """
+        if self._expected is None:
+            return
+        saved, path = self._expected
+        self._expected = None
+        if RankInfo.from_environ().rank == 0:
+            saved.require_no(saved.changes(self.conditions()), path)
+
+
+def moment_dtypes(optimizer: torch.optim.Optimizer) -> dict[str, torch.dtype]:
+    """Returns the names and dtypes of the moments of the first parameter that has a state and is no scalar.
+
+    The moments are the tensors of that state that have their parameter's shape.
+    """
+    for parameter, state in optimizer.state.items():
+        if torch.is_tensor(parameter) and parameter.ndim and state:
+            shape = parameter.shape
+            return {key: value.dtype for key, value in state.items() if torch.is_tensor(value) and value.shape == shape}
+    return {}
+
+
+def allocate_moments(optimizer: torch.optim.Optimizer, dtypes: Mapping[str, torch.dtype]) -> dict[int, State]:
+    """Returns uninitialized moments for each trainable parameter, by its number in the optimizer."""
+    moments = {}
+    for number, parameter in enumerate(parameters_of(optimizer)):
+        if parameter.requires_grad:
+            shard = local_shard(parameter)
+            moments[number] = {key: torch.empty_like(shard, dtype=dtype) for key, dtype in dtypes.items()}
+    return moments

@@ -66,7 +66,7 @@ class StoredEntries:
         for name, part in self._state.extra.items():
             path = f"extra.{name}"
             is_stored = path in saved or any(key.startswith(f"{path}.") for key in stored)
-            if isinstance(part, Values) and not is_stored:  # plain_variables.py has asked the script to add it
+            if isinstance(part, Values) and not is_stored:  # unsaved_state.py has asked the script to add it
                 layouts[path] = _describe({})
         values = {}
         for path, (owner, key) in self._places.items():

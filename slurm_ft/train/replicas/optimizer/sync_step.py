@@ -30,7 +30,7 @@ from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import report_nonfinite
 from slurm_ft.train.replicas.optimizer import blame, heals
-from slurm_ft.train.replicas.optimizer.data_reports import DataReports
+from slurm_ft.train.replicas.optimizer.data_order import DataReports
 from slurm_ft.train.replicas.optimizer.early_reduction import EarlyReduction
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer
 from slurm_ft.train.replicas.optimizer.heals import NOT_UP_TO_DATE, HealTracker, Row, Trust

@@ -2,9 +2,8 @@
 
     building.py       loads the config, applies the options, and calls the modules below
     conversion.py     replaces torchtitan's config classes by those of slurm-ft
-    adjustments.py    changes the fields that cannot work with replicas, this torch or this node
+    adjustments.py    changes the fields that cannot work with replicas, this torch or this node, and logs that
     checks.py         refuses a config that cannot train
-    changes.py        sets a field, and logs a change that the user did not ask for
 
 All of them log under the name of this package.
 """

@@ -15,8 +15,14 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.versions import newer_titan
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import hf_config
-from slurm_ft.train.titan.config.adjustments import adjust, adjust_to_cpu, lift_document_limit, load_initial_weights
-from slurm_ft.train.titan.config.changes import change, is_given
+from slurm_ft.train.titan.config.adjustments import (
+    adjust,
+    adjust_to_cpu,
+    change,
+    is_given,
+    lift_document_limit,
+    load_initial_weights,
+)
 from slurm_ft.train.titan.config.checks import check
 from slurm_ft.train.titan.config.conversion import fault_tolerant
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_outer_mode, find_config

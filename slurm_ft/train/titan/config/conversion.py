@@ -19,8 +19,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import migrations
-from slurm_ft.train.titan.config.adjustments import disable_graphs
-from slurm_ft.train.titan.config.changes import change
+from slurm_ft.train.titan.config.adjustments import change, disable_graphs
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics

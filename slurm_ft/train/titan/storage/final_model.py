@@ -17,8 +17,8 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan import saves
-from slurm_ft.train.titan.finish_marker import is_finished, mark_finished
 from slurm_ft.train.titan.replica import TitanReplica
+from slurm_ft.train.titan.start import is_finished, mark_finished
 from slurm_ft.train.titan.storage.requests import SaveRequests
 from slurm_ft.train.titan.storage.writer import CheckpointWriter, WriteError
 

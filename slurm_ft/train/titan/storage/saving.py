@@ -21,9 +21,8 @@ from slurm_ft.train.runtime.stopping import pause
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.titan import saves, verification
 from slurm_ft.train.titan.dcp import enabled_checkpointer
-from slurm_ft.train.titan.loading import CheckpointLoader
+from slurm_ft.train.titan.loading import CheckpointLoader, Rollback
 from slurm_ft.train.titan.replica import TitanReplica
-from slurm_ft.train.titan.rollback import Rollback
 from slurm_ft.train.titan.storage.final_model import FinalModelSave
 from slurm_ft.train.titan.storage.requests import SaveRequests
 from slurm_ft.train.titan.storage.writer import CheckpointWriter

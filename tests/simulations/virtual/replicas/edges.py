@@ -22,7 +22,7 @@ from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.node.interfaces import usable_interfaces
 from slurm_ft.train.patches import exits, torch_internals
 from slurm_ft.train.patches.torchft_bases import ManagerBase
-from slurm_ft.train.replicas import gloo, nccl, quorum_store, watching
+from slurm_ft.train.replicas import group_setup, nccl, watching
 from slurm_ft.train.replicas.healing import barrier
 from slurm_ft.train.replicas.healing.transport import donor, routes
 from slurm_ft.train.replicas.lighthouse import fetch_status
@@ -150,7 +150,7 @@ def _objects(training):
 
 def _use_virtual_sockets(patch, training):
     sockets = training.cluster.sockets
-    patch.setattr(quorum_store, "socket", sockets.modules()["socket"])
+    patch.setattr(group_setup, "socket", sockets.modules()["socket"])
     if training.script.heals_over_link:
         sockets = Sockets(SimpleNamespace(connects=training.links.connects, dead=training.cluster.network.dead))
     sockets.delay = training.script.transfer_latency
@@ -161,11 +161,11 @@ def _use_virtual_sockets(patch, training):
 
 def _save_time(patch):
     """Every wakeup costs real time, and a dead link keeps these loops polling for minutes."""
-    patch.setattr(gloo, "POLL_INTERVAL", 0.1)
+    patch.setattr(group_setup, "GLOO_POLL_INTERVAL", 0.1)
     patch.setattr(nccl, "POLL_INTERVAL", 0.1)
     patch.setattr(barrier, "ERROR_POLL_INTERVAL", 0.1)
     patch.setattr(barrier, "STORE_POLLS_PER_SECOND", 30)
-    patch.setattr("slurm_ft.train.replicas.link_tester.TEST_ELEMENTS", 1)
+    patch.setattr("slurm_ft.train.replicas.failed_syncs.TEST_ELEMENTS", 1)
     for name in ("torchft.manager", "concurrent.futures"):
         patch.setattr(logging.getLogger(name), "disabled", True)
 

@@ -12,7 +12,7 @@ pytest.importorskip("torchft")
 import torch
 
 from slurm_ft.train.patches import observer
-from slurm_ft.train.replicas.optimizer import plain_variables
+from slurm_ft.train.replicas.optimizer import unsaved_state
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import progress
 
@@ -41,7 +41,7 @@ def own_subscribers(monkeypatch):
 @contextlib.contextmanager
 def iteration(state):
     """Runs one that another follows."""
-    files = plain_variables.BestFiles(state)
+    files = unsaved_state.BestFiles(state)
     files.begin(has_resumed=False)
     yield
     files.on_iteration()
@@ -103,7 +103,7 @@ def test_an_export_after_the_loop_and_a_training_of_an_earlier_release_pass(mist
 
 
 def test_a_save_after_a_break_passes_although_the_generator_lives(mistakes, state):
-    plain_variables.BestFiles(state).begin(has_resumed=False)
+    unsaved_state.BestFiles(state).begin(has_resumed=False)
     torch.save({}, "best.pt")
     assert not mistakes
 
@@ -111,10 +111,10 @@ def test_a_save_after_a_break_passes_although_the_generator_lives(mistakes, stat
 @pytest.mark.parametrize("how", ["resumed", "healthy", "first file", "has read it"])
 def test_a_single_replica_is_refused_only_before_it_loses_a_file(mistakes, state, monkeypatch, how):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
-    monkeypatch.setattr(plain_variables.refusal, "refuse", lambda *_: mistakes.append(torch.load("best.pt")))
+    monkeypatch.setattr(unsaved_state.refusal, "refuse", lambda *_: mistakes.append(torch.load("best.pt")))
     if how != "first file":
         torch.save("earlier", "best.pt")
-    files = plain_variables.BestFiles(state)
+    files = unsaved_state.BestFiles(state)
     if how == "has read it":
         torch.load("best.pt")
     files.begin(has_resumed=how != "healthy")
@@ -131,7 +131,7 @@ def test_a_loop_must_ask_for_the_step(mistakes, state, monkeypatch, how):
     if how == "old":
         state.load_loop_state({})
     state.declared["stats"] = {"step": 0} if how == "counter" else {"best": math.inf}
-    reads = plain_variables.StepReads(state, has_own_manager=how == "own manager")
+    reads = unsaved_state.StepReads(state, has_own_manager=how == "own manager")
     if how == "at its start":
         reads.on_read()
     for _ in range(9):

@@ -67,6 +67,9 @@ class BucketReducer(abc.ABC):
         self._expected = Counts()  # empty while nothing may start early
         self._awaited: dict[Bucket, int] = {}  # how many of its expected parameters lack their last gradient
 
+    def _prepare(self, bucket: Bucket) -> None:  # noqa: B027 (optional)
+        """Runs before `_start`, in the caller's stream."""
+
     @abc.abstractmethod
     def _start(self, bucket: Bucket, is_early: bool) -> None:
         """Launches the all-reduces of a bucket. The current stream is `_stream`."""
@@ -87,7 +90,7 @@ class BucketReducer(abc.ABC):
         self._counts = Counts()
         self._expected = expected or Counts()
         awaited = Counter(map(self._bucket_of.get, self._expected))
-        self._awaited = {bucket: count for bucket, count in awaited.items() if bucket and bucket.may_start_early}
+        self._awaited = {bucket: awaited[bucket] for bucket in self._buckets if bucket.may_start_early}
 
     def _stop_counting(self) -> None:
         with self._lock:
@@ -134,11 +137,13 @@ class BucketReducer(abc.ABC):
         return is_complete
 
     def _start_in_side_stream(self, buckets: Sequence[Bucket], is_early: bool) -> None:
+        for bucket in buckets:
+            self._prepare(bucket)
         self._stream.follow()
         with self._stream.active():
             for bucket in buckets:
-                self._started.add(bucket)
                 self._start(bucket, is_early)
+                self._started.add(bucket)  # only now, because a script may go on after running out of memory
 
     # -- after the backward pass
 
@@ -152,7 +157,7 @@ class BucketReducer(abc.ABC):
     def arrivals(self) -> list[int]:
         """Returns for each bucket how late it has been complete."""
         positions = {self._bucket_of.get(parameter): index for index, parameter in enumerate(self._last_counts)}
-        return [positions.get(bucket, NEVER) if bucket.may_start_early else NEVER for bucket in self._buckets]
+        return [positions.get(bucket, 0) if bucket.may_start_early else NEVER for bucket in self._buckets]
 
     def reorder(self, arrivals: Sequence[float]) -> None:
         """Orders the buckets by the quorum's `arrivals`. Their contents stay, and so does the order of summation."""

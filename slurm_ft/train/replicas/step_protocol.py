@@ -8,7 +8,8 @@ A *try* is one pass through it, up to a vote. `titan` (titan/per_step.py) and Re
 2. The all-reduces of the gradients (overlap.py). Only a steady quorum starts them during the backward pass, because a
    new member does not know their order.
 3. The `tally`, one small all-reduce in which each member reports on its gradient (exchange.py). All members judge the
-   same reports, so they reject a step together.
+   same reports, so they reject a step together. It also gives them one order for the next all-reduces. Where `titan`
+   does not overlap, it tallies before the all-reduces, and so leaves out a gradient that is not finite.
 4. The `vote`. After a commit, the optimizer applies the average.
 
 Each rank runs the protocol with the same rank of the other replicas, and errors reach single ranks. So whatever leads

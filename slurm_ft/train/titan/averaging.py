@@ -62,7 +62,7 @@ class GradientAverager(BucketReducer):
             self._add(Bucket(each))
 
     def begin(self, overlapped_passes: int = 0) -> None:
-        """Begins a try. All members must overlap it, or none."""
+        """Begins a try. All members must overlap it, or none. Without overlap, a tally must precede `finish`."""
         self._passes = overlapped_passes
         self._started = set()
         self._unused: set[torch.Tensor] = set()
@@ -78,11 +78,24 @@ class GradientAverager(BucketReducer):
         if self._passes:
             usual = self._usual_counts.setdefault(self._passes, self._counts.copy())
             for bucket in self._buckets:
-                bucket.may_start_early &= all(self._counts[each] == usual[each] for each in bucket.parameters)
+                is_used = any(usual[each] for each in bucket.parameters)  # never outside FSDP, where none is counted
+                is_regular = all(self._counts[each] == usual[each] for each in bucket.parameters)
+                bucket.may_start_early &= is_used and is_regular
+
+    def _prepare(self, bucket: Bucket) -> None:
+        """Gives each gradient the same layout, whether or not this replica has computed it.
+
+        Memory of the side stream could not serve the next backward pass.
+        """
+        for parameter in bucket.parameters:
+            if parameter.grad is None:
+                self._unused.add(parameter)
+                parameter.grad = zero_gradient(parameter)
+            elif isinstance(parameter, DTensor) and parameter.grad.placements != parameter.placements:
+                parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
 
     def _start(self, bucket: Bucket, is_early: bool) -> None:
-        self._unused.update(parameter for parameter in bucket.parameters if parameter.grad is None)
-        pieces = [piece for parameter in bucket.parameters for piece in _pieces(_gradient_shard(parameter))]
+        pieces = [piece for parameter in bucket.parameters for piece in _pieces(local_shard(parameter.grad))]
         for indices in buckets(pieces, MAX_ELEMENTS * pieces[0].element_size()):
             self._average([pieces[index] for index in indices])
 
@@ -136,15 +149,6 @@ def _pieces(shard: torch.Tensor) -> Sequence[torch.Tensor]:
         return [shard]
     pieces: Sequence[torch.Tensor] = shard.split(max(MAX_ELEMENTS // shard[0].numel(), 1))
     return pieces
-
-
-def _gradient_shard(parameter: torch.Tensor) -> torch.Tensor:
-    """Returns this rank's shard of a gradient, with the same layout whether or not this replica has computed it."""
-    if parameter.grad is None:
-        parameter.grad = zero_gradient(parameter)
-    elif isinstance(parameter, DTensor) and parameter.grad.placements != parameter.placements:
-        parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
-    return local_shard(parameter.grad)
 
 
 def _joined_in_place(shards: Sequence[torch.Tensor]) -> torch.Tensor | None:

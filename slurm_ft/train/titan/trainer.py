@@ -233,9 +233,9 @@ class Trainer(TitanReplica):
     def _contribution(self) -> Contribution:
         """Returns what this replica adds to the current sync step. All its ranks must call this together."""
         joining = self._late_start.is_pending or self._step_counter.was_healed
-        of_ranks = self.group.gather((self._storage.requested, self._storage.failed_writes))
-        requests, failed_writes = zip(*of_ranks, strict=True)
-        proposal = SaveProposal(requests[0], joining, self._early_syncs.proposal, max(failed_writes))
+        of_ranks = self.group.gather((self._storage.requested, joining, self._storage.failed_writes))
+        requests, joins, failed_writes = zip(*of_ranks, strict=True)
+        proposal = SaveProposal(requests[0], any(joins), self._early_syncs.proposal, max(failed_writes))
         position = self.dataloader.end_step()  # before outlook() reads ahead
         return Contribution(self.info.replica, self.outlook(), proposal, position)
 

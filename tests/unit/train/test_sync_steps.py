@@ -16,6 +16,7 @@ import torch
 from slurm_ft.errors import UsageError
 from slurm_ft.train.replicas.local_sgd import MAX_TRIES, DiLoCo, LocalSGD
 from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer import gradients
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
@@ -112,19 +113,21 @@ class Quorum:
         return True
 
 
+QUORUM = Quorum()  # a reducer holds it weakly
+
+
 def test_a_backward_pass_looks_up_each_parameter_only_a_few_times(manager, monkeypatch):
     parameters = [torch.zeros(1, requires_grad=True) for _ in range(200)]
     unused = torch.zeros(1, requires_grad=True)
     reducer = GradientReducer(manager, DataParallelRanks(torch.nn.Module()), torch.device("cpu"))
     reducer.track([unused, *parameters], reset=True)
-    quorum = Quorum()
     lookups = []
     monkeypatch.setattr(torch.Tensor, "__hash__", lambda tensor: lookups.append(None) or id(tensor))
 
     for early_reductions in (0, 1, 1):
         lookups.clear()
         manager.allreduce.reset_mock()
-        reducer.watch(quorum.may_launch)
+        reducer.watch(QUORUM.may_launch)
         for parameter in reversed(parameters):
             assert not manager.allreduce.called
             parameter.sum().backward()
@@ -132,6 +135,42 @@ def test_a_backward_pass_looks_up_each_parameter_only_a_few_times(manager, monke
         assert len(lookups) < 20 * len(parameters)
         reducer.stop_watching()
         reducer.discard()
+
+
+def watched_reducer(manager, monkeypatch, parameters):
+    """Returns a reducer with a bucket for each parameter, after a step in which only the last two had a gradient."""
+    monkeypatch.setattr(gradients, "MIN_BUCKET_BYTES", 1)
+    reducer = GradientReducer(manager, DataParallelRanks(torch.nn.Module()), torch.device("cpu"))
+    reducer.track(parameters, reset=True)
+    reducer.watch(QUORUM.may_launch)
+    sum(parameters[-2:]).backward()
+    reducer.stop_watching()
+    reducer.reorder(reducer.arrivals())
+    reducer.watch(QUORUM.may_launch)
+    return reducer
+
+
+def test_a_bucket_without_gradients_crosses_during_the_pass(manager, monkeypatch):
+    parameters = [torch.zeros(1, requires_grad=True) for _ in range(3)]
+    reducer = watched_reducer(manager, monkeypatch, parameters)
+
+    sum(parameters[-2:]).backward()
+
+    assert manager.allreduce.call_count == len(reducer.arrivals()) == 3
+
+
+def test_a_bucket_whose_copy_ran_out_of_memory_is_still_reduced(manager, monkeypatch):
+    parameters = [torch.zeros(1, requires_grad=True) for _ in range(2)]
+    reducer = watched_reducer(manager, monkeypatch, parameters)
+    with monkeypatch.context() as patch, pytest.raises(torch.OutOfMemoryError):
+        patch.setattr(gradients, "flatten", Mock(side_effect=torch.OutOfMemoryError))
+        sum(parameters).backward()
+
+    sum(parameters).backward()
+    reducer.stop_watching()
+    reducer.finish()
+
+    assert manager.allreduce.call_count == 2
 
 
 def test_diloco_fragments_may_share_only_frozen_parameters(manager):

@@ -60,8 +60,8 @@ def main(wrapper: str) -> None:
         from slurm_ft.train import ReplicatedOptimizer
 
         optimizer = ReplicatedOptimizer(model, optimizer)
-        assert optimizer.current_step() == 0  # the loop below is that of stock PyTorch
     for step in range(1, STEPS + 1):
+        assert recording.is_stock() or optimizer.current_step() == step - 1  # a loop that never reads it is refused
         recording.begin_step(step)
         tokens = torch.randint(VOCABULARY, (4,)).cuda()
         optimizer.zero_grad()

@@ -79,7 +79,7 @@ def titan_with_overlapping_fragments(*arguments):
     """Trains and saves like the releases that took torchtitan's fragments as they were."""
     from slurm_ft.train.titan import semi_sync
 
-    semi_sync.split = lambda by_module, *rest: by_module(*rest)
+    semi_sync.split_into_fragments = lambda by_module, *rest: by_module(*rest)
     titan_workers.titan(None, *arguments)
 
 

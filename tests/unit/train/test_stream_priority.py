@@ -58,7 +58,7 @@ def test_group_between_replicas(monkeypatch, priorities, value, expected):
         return Mock()
 
     monkeypatch.setenv(nccl.SETUP_TIMEOUT, "60")
-    monkeypatch.setattr(nccl.nccl2, "is_in_use", lambda: False)
+    monkeypatch.setattr(nccl, "uses_nccl2", lambda: False)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
     monkeypatch.setattr(torch.cuda, "set_device", Mock())
     monkeypatch.setattr(torch, "zeros", Mock())

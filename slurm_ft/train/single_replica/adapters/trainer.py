@@ -22,9 +22,9 @@ from transformers.trainer_callback import ExportableState
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.runtime.communication import collectives
-from slurm_ft.train.single_replica.adapters import checkpoint_files, resume_marker
 from slurm_ft.train.single_replica.adapters import checkpoint_files as files
 from slurm_ft.train.single_replica.adapters import protector as protectors
+from slurm_ft.train.single_replica.adapters import resume_marker
 from slurm_ft.train.single_replica.adapters.protector import Framework, Protector
 from slurm_ft.train.single_replica.adapters.trainer_replay import TrainerReplay, reset_callbacks, synchronized_reference
 from slurm_ft.train.single_replica.opening import Given, hyperparameters
@@ -101,7 +101,7 @@ def _conditions(protector: Protector, trainer: Any) -> dict[str, str]:
 def _in_first_directory(protector: Protector, args: Any) -> Iterator[None]:
     """Keeps the checkpoints together. Afterwards, `save_model()` writes where the script expects its result."""
     own = args.output_dir
-    moved = checkpoint_files.keep_first_directories(protector.training, {resume_marker.ROLE: str(own)})
+    moved = files.keep_first_directories(protector.training, {resume_marker.ROLE: str(own)})
     vars(args).update(moved)
     try:
         yield

@@ -153,9 +153,11 @@ async def end_step(client: asyncio.subprocess.Process, has_finished: bool) -> No
 
 
 async def _exits_in_time(client: asyncio.subprocess.Process) -> bool:
+    # This also runs in a cancelled task, where asyncio.timeout raises CancelledError before Python 3.11.3.
+    exiting = asyncio.ensure_future(client.communicate())
     try:
-        async with asyncio.timeout(EXIT_TIMEOUT):
-            await client.communicate()
-    except TimeoutError:
-        return False
-    return True
+        done, _ = await asyncio.wait([exiting], timeout=EXIT_TIMEOUT)
+    finally:
+        exiting.cancel()
+    await asyncio.wait([exiting])  # the next call must find the pipes without a reader
+    return bool(done)

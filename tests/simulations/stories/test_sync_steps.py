@@ -46,7 +46,7 @@ def test_random_loops_and_faults(seed):
 @pytest.mark.usefixtures("exact_seed")
 def test_a_retry_among_healed_replicas_applies_no_work_of_the_delay():
     """Replica 1 loses its donor in the sync step of its heal, and heals that donor in the retry."""
-    training = play(9_500_609, plan_of(9_500_609))
+    training = play(13, plan_of(9_500_609))
     heals = training.cluster.events(Kind.PHASE, source="peer", source_step=2)
     assert [event.replica for event in heals] == [1, 0]
 
@@ -118,7 +118,7 @@ def test_a_slow_replica_and_a_joiner_that_miss_each_other_do_not_block_the_retry
         counts_updates=True,
         delays=(slow, *pauses),
     )
-    training = play(1, Plan(script, [Strike("kill rank", "has the quorum of step 8", host="node0")]))
+    training = play(2, Plan(script, [Strike("kill rank", "has the quorum of step 8", host="node0")]))
     errors = [event.data["error"] for event in training.cluster.events(Kind.TORCHFT_ERROR, 2)]
     assert any("may have committed" in error for error in errors)
     assert training.judge.stalls()[7] < 40

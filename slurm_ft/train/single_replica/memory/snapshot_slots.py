@@ -326,6 +326,8 @@ class SnapshotSlots:
         buffer = self._buffers[slot]
         self._buffers[slot] = None
         if buffer is not None:
+            if self._gpu is not None:  # unpinning would create a context on this thread's GPU
+                torch.cuda.set_device(self._gpu)
             buffer.memory.close()
             with contextlib.suppress(EntryNotFound):
                 self._ask(self._entries[slot].drop)

@@ -155,6 +155,7 @@ def test_run_survives(shape, faults):
         assert cluster.finish() == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "shape"), [(0, ONE), (1, MANY), (2, PAIRS)], ids=["1x4", "4x1", "3x2"])
 def test_run_survives_random_outages(seed, shape):
     with training(shape, seed) as cluster:

@@ -15,6 +15,7 @@ pytest_plugins = [
     "tests.support.plugins.seeds",
     "tests.support.plugins.skips",
     "tests.support.plugins.warm",
+    "tests.support.plugins.rig_fixtures",  # it imports the previous one
     "tests.processes.same_training.plugin",
 ]
 

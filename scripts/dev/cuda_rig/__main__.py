@@ -17,6 +17,9 @@ PARTS = {
     "rig": "tests/gpus/cuda/test_rig.py",
     "forks": "tests/gpus/cuda/test_forks.py",
     "survivors": "tests/gpus/cuda/test_survivors.py",
+    "scenarios": "tests/gpus/cuda/test_scenarios.py",
+    "snapshots": "tests/gpus/cuda/test_lagging_gpu.py",
+    "zygote": "tests/gpus/cuda/test_zygote.py",
     "hangs": "tests/gpus/cuda/test_hang_verdict.py",
     "titan": "tests/gpus/cuda/test_titan.py",
     "programs": "tests/gpus/cuda/test_programs.py",
@@ -24,7 +27,7 @@ PARTS = {
     "gpu_check": "tests/gpus/cuda/test_gpu_check.py",
 }
 WORKERS = 2
-PYTEST = (sys.executable, "-m", "pytest", "--strict-skips", f"--jobs={WORKERS}", "-v")
+PYTEST = (sys.executable, "-m", "pytest", "--strict-skips", f"--jobs={WORKERS}", "-v", "-m", "not long")
 
 
 def run_tests(arguments: Sequence[str], stack: str) -> int:

@@ -10,7 +10,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.clusters.slurm import preemptible_job
-from tests.gpus.emulated.environment import emulated_gpu
 from tests.processes.frameworks.recipes import assert_identical, command, records
 
 start = preemptible_job.start  # the fixture
@@ -182,13 +181,14 @@ PAUSES = "1:4:forward:wait 1:12:forward:wait"
     ],
 )
 @pytest.mark.compares
-def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program, recipe, proctrack):
+def test_framework_continues_exactly_after_a_preemption(request, start, tmp_path, program, recipe, proctrack):
     folder = tmp_path / "training"
     protected = folder / "protected"
     if program == "trainer":
         recipe = {**recipe, "save_strategy": "no"}
-    environ = emulated_gpu("rocm") if "fsdp" in recipe else {}  # Accelerate shards only on an accelerator
-    script = command(program, **{str(folder): {**recipe, "faults": PAUSES}})
+    needs_gpu = "fsdp" in recipe  # Accelerate shards only on an accelerator
+    environ = request.getfixturevalue("rig").variables if needs_gpu else {}
+    script = command(program, "python", **{str(folder): {**recipe, "faults": PAUSES}})
     job = start("--replicas=1", "--nodes-per-replica=2", "--", *script, proctrack=proctrack, environ=environ)
     job.wait_until((protected / "fault-0").exists)
     job.preempt()

@@ -5,20 +5,16 @@ import subprocess
 
 import pytest
 
-from tests.gpus.emulated.environment import emulated_gpu
-from tests.processes.local.running import PYTHON, SLURM_FT
-
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("platform", ["rocm", "cuda"])
 @pytest.mark.compares
-def test_all_parts_pass_on_two_nodes(devcluster, tmp_path, platform):
+def test_all_parts_pass_on_two_nodes(rig, devcluster, tmp_path):
     script = tmp_path / "job.sbatch"
-    command = f"{SLURM_FT} check --training --python {PYTHON} --json > report.json"
+    command = "slurm-ft check --training --json > report.json"
     script.write_text(f"#!/bin/bash\n# SLURM_FT --replicas=7 --run-dir=mine\n{command}\necho $? > code\n")
     argv = ["sbatch", "--wait", "--nodes=2", "--gpus-per-node=2", str(script)]
-    subprocess.run(argv, cwd=tmp_path, env=devcluster.environ | emulated_gpu(platform), check=True)
+    subprocess.run(argv, cwd=tmp_path, env=rig.environ(devcluster.environ), check=True)
     report = json.loads((tmp_path / "report.json").read_text())["training"]
     assert "2 nodes with 2 x" in report["hardware"]
     for part in report["parts"]:

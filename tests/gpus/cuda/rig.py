@@ -10,6 +10,10 @@ from tests.support.plugins.warm import client as warm_zygotes
 from tests.support.waiting import STARTUP
 
 ROOT = Path(__file__).parents[3]
+LAGGING = {"RIG_KERNEL_US": "500", "RIG_COPY_RATE": "5000000"}
+"""A snapshot's copies begin during the next forward pass, and are still running when its update is due."""
+STRICT = {"RIG_QUEUES": "1", "RIG_COPY_RATE": "20000000"}
+"""Ranks deadlock if they launch collectives in different orders, and a copy to the host that nobody awaits is late."""
 
 
 class Rig:
@@ -24,6 +28,12 @@ class Rig:
         environ = machine.without_real_gpus(base) | self.variables
         environ.pop(warm_zygotes.VARIABLE, None)  # those have imported another torch
         return environ
+
+    def host(self, run):
+        """Makes a local `Run` start on the rig, with the settings so far."""
+        run.environment = self.environ(run.environment)
+        run.python = "python"
+        run.slurm_ft = "slurm-ft"
 
     def call(self, *argv, code=0, base=os.environ):
         """Runs a command in the test's folder, and returns its output."""

@@ -27,8 +27,8 @@ from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.communication import connections
 from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.single_replica.jit import store
-from tests.gpus.emulated.fork_server import FORK, die, exit_code, serve, start
-from tests.gpus.emulated.trainings import (
+from tests.gpus.cuda.fork_server import FORK, die, exit_code, serve, start
+from tests.gpus.cuda.trainings import (
     LONG,
     TIMEOUT,
     Training,

@@ -60,6 +60,26 @@ def test_stream_overtakes_another_unless_it_waits(rig):
     assert rig.call("python", "-c", RACE).split() == ["0.0", "1.0"]
 
 
+QUEUES = """
+import os, torch
+
+streams = [torch.cuda.Stream() for _ in range(4)]
+earlier = streams[2].record_event()
+with torch.cuda.stream(streams[0]):
+    torch.cuda._sleep(50_000_000_000)
+print(earlier.query(), *(stream.record_event().query() for stream in streams), flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("queues", "expected"), [("0", "True False True True True"), ("2", "True False True False True")]
+)
+def test_kernel_blocks_the_streams_in_its_hardware_queue(rig, queues, expected):
+    rig.variables["RIG_QUEUES"] = queues
+    assert rig.call("python", "-c", QUEUES).strip() == expected
+
+
 MISUSE = {
     "a context on GPU 1": """
 for index in range(2):

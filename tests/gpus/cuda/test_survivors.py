@@ -8,8 +8,8 @@ from cuda_rig import findings
 
 from slurm_ft.agent.environ import rank_environment
 from slurm_ft.core import known_errors
+from tests.gpus.cuda.fork_server import Server
 from tests.gpus.cuda.rig import Rig
-from tests.gpus.emulated.fork_server import Server
 from tests.processes.local.running import environment
 from tests.unit.agent.rank_environments import CONTEXT
 

@@ -20,8 +20,6 @@ from tests.gpus.native import toolchain
 EMULATOR = Path(__file__).with_name("emulator")
 SOURCE = EMULATOR / "emulated_gpu" / "device.cpp"
 VIOLATION = "emulated GPU: violation"
-LAGGING = {"EMULATED_GPU_LAG": "0.03", "EMULATED_GPU_COPY_RATE": "5e6"}
-"""A snapshot's copies begin during the next forward pass, and are still running when its update is due."""
 
 
 def available():

@@ -21,7 +21,7 @@ def run(tmp_path):
 def start(run, program, recipes, *options, ranks=3):
     if not importlib.util.find_spec(PACKAGES[program]):
         pytest.skip(f"needs {PACKAGES[program]}: scripts/test --all installs it")
-    run.start(*OPTIONS, f"--ranks-per-node={ranks}", *options, command=command(program, **recipes))
+    run.start(*OPTIONS, f"--ranks-per-node={ranks}", *options, command=command(program, run.python, **recipes))
 
 
 def finish(run):

@@ -12,8 +12,8 @@ ALL_RECIPES_SECONDS = 550
 """One run trains several recipes, each with and without faults, and can take longer than the common deadline."""
 
 
-def command(program, **recipes):
-    return [sys.executable, str(Path(__file__).with_name("programs") / f"with_{program}.py"), json.dumps(recipes)]
+def command(program, python=sys.executable, /, **recipes):
+    return [python, str(Path(__file__).with_name("programs") / f"with_{program}.py"), json.dumps(recipes)]
 
 
 def records(folder, kind):

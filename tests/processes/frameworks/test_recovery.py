@@ -5,7 +5,6 @@ import os
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.gpus.emulated.environment import VIOLATION, emulated_gpu
 from tests.processes.frameworks import recipe_runs
 from tests.processes.frameworks.recipe_runs import finish, start, stated_costs
 from tests.processes.frameworks.recipes import (
@@ -76,16 +75,13 @@ def test_ranks_that_die_together_lose_no_update_while_each_has_a_partner(run):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
-)
-def test_kill_on_the_emulated_gpu(run, program, personality, options):
-    run.environment |= emulated_gpu(personality)
-    output = train(run, program, {"gpu": {"max_steps": 5, "faults": "0:3:backward", **options}}, ranks=2)
+@pytest.mark.parametrize(("program", "options"), [("trainer", {"fp16": True}), ("lightning", {"ema": True})])
+def test_kill_on_a_gpu(rig, run, program, options):
+    rig.host(run)
+    train(run, program, {"gpu": {"max_steps": 5, "faults": "0:3:backward", **options}}, ranks=2)
     assert_no_loss(run.folder / "gpu", "0:3:backward")
     if program == "trainer":  # one for the small state, and one for the exchange
         assert added_waits(run.folder / "gpu", 5) == 2
-    assert VIOLATION not in output
 
 
 def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run):

@@ -9,7 +9,6 @@ import signal
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.gpus.emulated.environment import VIOLATION, emulated_gpu
 from tests.processes.frameworks.recipe_runs import finish, run, start, stated_costs  # noqa: F401
 from tests.processes.frameworks.recipes import added_waits, assert_identical, records, repeated_updates
 from tests.support.snapshots import newest_snapshot, read_piece
@@ -26,10 +25,14 @@ SLOW = {"slow_steps": 6}
 """Three steps lead to the first snapshot: one sets the pause, one allocates the memory, and one takes it."""
 
 
-def start_sharded(run, program, recipes, *options):
-    if program == "trainer":  # Accelerate shards only on an accelerator
-        run.environment |= emulated_gpu("rocm")
-    start(run, program, recipes, *options, ranks=2)
+@pytest.fixture
+def start_sharded(request, run):
+    def start_sharded(program, recipes, *options):
+        if program == "trainer":  # Accelerate shards only on an accelerator
+            request.getfixturevalue("rig").host(run)
+        start(run, program, recipes, *options, ranks=2)
+
+    return start_sharded
 
 
 def wait_for_fault(run, name, number=0):
@@ -62,14 +65,14 @@ def assert_repeats_only_after(folder, step):
 @pytest.mark.parametrize(
     "program", ["keep", pytest.param("trainer", marks=LONG), pytest.param("lightning", marks=LONG)]
 )
-def test_by_default_a_killed_rank_costs_the_steps_since_the_last_snapshot(run, program):
+def test_by_default_a_killed_rank_costs_the_steps_since_the_last_snapshot(run, start_sharded, program):
     faults = "1:7:forward:wait 1:7:forward"
     recipes = {"default": {**SHARDED[program], **SLOW, "faults": faults}}
     if program == "lightning":  # its checkpoint would be newer than the snapshot
         recipes["default"] |= {"callbacks": [], "enable_checkpointing": False}
     if program == "keep":
         recipes["zero"] = {"wrapper": "zero", "every": 2, "faults": "1:4:forward"}
-    start_sharded(run, program, recipes)
+    start_sharded(program, recipes)
     wait_for_fault(run, "default")
     step = wait_for_snapshot(run).step
     release(run, "default")
@@ -83,17 +86,17 @@ def test_by_default_a_killed_rank_costs_the_steps_since_the_last_snapshot(run, p
     if program == "trainer":  # one of these steps may have a meeting of the ranks
         assert min(added_waits(run.folder / "default", each, attempt=1) for each in (5, 6)) <= 2
     assert "since_snapshot" in stated_costs(run) and "nothing" not in stated_costs(run)
-    assert "at most one update" not in output and VIOLATION not in output
+    assert "at most one update" not in output
 
 
 @LONG
 @pytest.mark.parametrize("program", ["lightning", "trainer"])  # test_lagging_gpu.py has `keep`
-def test_with_the_option_a_killed_rank_costs_at_most_one_update(run, program):
-    start_sharded(run, program, {"fsdp": {**SHARDED[program], "faults": "1:4:forward"}}, EVERY_STEP)
+def test_with_the_option_a_killed_rank_costs_at_most_one_update(run, start_sharded, program):
+    start_sharded(program, {"fsdp": {**SHARDED[program], "faults": "1:4:forward"}}, EVERY_STEP)
     output = finish(run)
     assert_identical(run.folder / "fsdp", "1:4:forward")
     assert repeated_updates(run.folder / "fsdp") in ([], [3])
-    assert "at most one update" in output and VIOLATION not in output
+    assert "at most one update" in output
     if program == "trainer":
         assert added_waits(run.folder / "fsdp", 6) <= 2
 
@@ -108,20 +111,20 @@ def test_with_the_option_a_killed_rank_costs_at_most_one_update(run, program):
         ("trainer", {**SHARDED["trainer"], **SAVES_SHARDS, "epoch_hook": True}, "--keeper=off"),
     ],
 )
-def test_shards_that_a_repeated_hook_changes_are_loaded_again(run, program, recipe, option):
+def test_shards_that_a_repeated_hook_changes_are_loaded_again(run, start_sharded, program, recipe, option):
     faults = "1:8:forward"
-    start_sharded(run, program, {"hook": {**recipe, "faults": faults}}, option)
+    start_sharded(program, {"hook": {**recipe, "faults": faults}}, option)
     output = finish(run)
-    assert "the state was loaded again" in output and VIOLATION not in output
+    assert "the state was loaded again" in output
     assert ("changes the model before its update" in output) == (recipe.get("kind") == "ShardedWithStepHook")
     assert_identical(run.folder / "hook", faults)
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="needs DeepSpeed")
-def test_deepspeed_resumes_from_a_snapshot(run):
+def test_deepspeed_resumes_from_a_snapshot(run, start_sharded):
     recipe = {"wrapper": "deepspeed", "every": 2, "faults": "1:4:forward"}
     recipes = {f"stage{stage}": {**recipe, "stage": stage} for stage in (1, 2, 3)}
-    start_sharded(run, "keep", recipes)
+    start_sharded("keep", recipes)
     finish(run)
     for name in recipes:
         assert_identical(run.folder / name, "1:4:forward")
@@ -131,10 +134,10 @@ def test_deepspeed_resumes_from_a_snapshot(run):
 
 @LONG
 @pytest.mark.parametrize("is_default", [True, False], ids=["default", "every step"])
-def test_rank_that_dies_in_the_last_update_finds_the_snapshot_of_one_that_has_closed(run, is_default):
+def test_rank_that_dies_in_the_last_update_finds_the_snapshot_of_one_that_has_closed(run, start_sharded, is_default):
     faults = "1:12:after:wait 1:12:after"
     recipe = {"wrapper": "fsdp", "faults": faults, **(SLOW if is_default else {"every": 1})}
-    start_sharded(run, "keep", {"last": recipe})
+    start_sharded("keep", {"last": recipe})
     wait_for_fault(run, "last")
     run.wait_until(lambda: records(run.folder / "last" / "protected", "result"), what="rank 0 has closed")
     step = wait_for_snapshot(run, step=1 if is_default else 11).step
@@ -146,9 +149,9 @@ def test_rank_that_dies_in_the_last_update_finds_the_snapshot_of_one_that_has_cl
 
 @LONG
 @pytest.mark.parametrize("program", sorted(SHARDED))
-def test_failure_after_the_training_repeats_no_update(run, program):
+def test_failure_after_the_training_repeats_no_update(run, start_sharded, program):
     faults = "0:0:end:wait 0:0:end"
-    start_sharded(run, program, {"end": {**SHARDED[program], "faults": faults}})
+    start_sharded(program, {"end": {**SHARDED[program], "faults": faults}})
     wait_for_fault(run, "end")
     run.wait_until(lambda: records(run.folder / "end" / "protected", "result"), what="rank 1 has finished too")
     last = records(run.folder / "end" / "protected", "update")[-1]["step"]
@@ -164,10 +167,10 @@ def test_failure_after_the_training_repeats_no_update(run, program):
 @pytest.mark.parametrize(
     ("program", "is_default"), [("keep", False), ("trainer", True)], ids=["keep-every step", "trainer-default"]
 )
-def test_failure_in_the_second_training_repeats_nothing_of_the_first(run, program, is_default):
+def test_failure_in_the_second_training_repeats_nothing_of_the_first(run, start_sharded, program, is_default):
     faults = "1:107:forward:wait 1:107:forward"
     recipe = {**SHARDED[program], **(SLOW if is_default else {}), "trainings": 2, "faults": faults}
-    start_sharded(run, program, {"two": recipe}, *([] if is_default else [EVERY_STEP]))
+    start_sharded(program, {"two": recipe}, *([] if is_default else [EVERY_STEP]))
     wait_for_fault(run, "two")
     step = wait_for_snapshot(run, step=1 if is_default else 6).step
     release(run, "two")
@@ -181,7 +184,9 @@ def test_failure_in_the_second_training_repeats_nothing_of_the_first(run, progra
 @pytest.mark.parametrize(
     ("wrapper", "is_default"), [("hsdp", True), ("zero", False)], ids=["hsdp-default", "zero-every step"]
 )
-def test_replicated_tensors_are_rebuilt_from_slices_after_a_killed_rank_and_a_lost_node(run, wrapper, is_default):
+def test_replicated_tensors_are_rebuilt_from_slices_after_a_killed_rank_and_a_lost_node(
+    run, start_sharded, wrapper, is_default
+):
     """Two nodes with two ranks each. At this width, even half of a weight is large enough to be sliced."""
     faults = "1:7:forward:wait 1:7:forward 2:10:forward:wait"
     recipe = {"wrapper": wrapper, "width": 1101, "faults": faults, **(SLOW if is_default else {})}
@@ -191,7 +196,7 @@ def test_replicated_tensors_are_rebuilt_from_slices_after_a_killed_rank_and_a_lo
         "--standby=off",
         *([] if is_default else [EVERY_STEP, "--copies=2"]),
     )
-    start_sharded(run, "keep", {"wide": recipe}, *options)
+    start_sharded("keep", {"wide": recipe}, *options)
     wait_for_fault(run, "wide")
     first = wait_for_snapshot(run, copies=2, step=1 if is_default else 6)
     assert b'"replicated"' in read_piece(run.paths, first, rank=0)

@@ -72,6 +72,8 @@ class Run(WatchedRun):
         self.program = folder / "train it's.py"
         self.program.write_text(TRAINS)
         self.environment = environment() | {"RUN_TEST": str(folder)}
+        self.python = PYTHON
+        self.slurm_ft = SLURM_FT
         self._heads: list[subprocess.Popen[str]] = []
 
     # --- starting and ending -------------------------------------------------------------------------------
@@ -80,9 +82,9 @@ class Run(WatchedRun):
         command = command or (PYTHON, str(self.program))
         return [SLURM_FT, "run", "--cluster", "local", f"--run-dir={self.paths.root}", *options, "--", *command]
 
-    def start(self, *options: str, command: Sequence[str] = (), cli: Sequence[str] = (SLURM_FT,)) -> Run:
+    def start(self, *options: str, command: Sequence[str] = (), cli: Sequence[str] = ()) -> Run:
         """Starts the run with `slurm-ft run`. `cli` takes the place of `slurm-ft`."""
-        return self._begin([*cli, *self.argv(*options, command=command)[1:]])
+        return self._begin([*(cli or [self.slurm_ft]), *self.argv(*options, command=command)[1:]])
 
     def start_with(
         self, policy: Policy, replicas: int = 1, ranks: int = 1, command: Sequence[str] = (), keeper: str = "off"

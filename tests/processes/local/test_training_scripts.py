@@ -1,4 +1,4 @@
-"""The training scripts of `slurm-ft templates copy`, with two replicas of two ranks on emulated GPUs."""
+"""The training scripts of `slurm-ft templates copy`, with two replicas of two ranks on the CUDA rig."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.gpus.emulated.environment import VIOLATION, available, emulated_gpu
+from tests.gpus.cuda.rig import STRICT
 from tests.processes.local.run_records import healed
 from tests.processes.local.running import PYTHON, Run, environment, run_command
 from tests.support.manual_diff import BEFORE, PAGE
@@ -24,16 +24,15 @@ def train(run: Run, name: str, steps: int) -> None:
     (run.folder / "steps").write_text(str(steps))
     # Without --min-replicas, one replica could finish before the other has imported torch.
     options = ("--replicas=2", "--ranks-per-node=2", "--min-replicas=2")
-    run.start(*options, command=(PYTHON, str(PROGRAM), f"{name}.py"))
+    run.start(*options, command=(run.python, str(PROGRAM), f"{name}.py"))
 
 
 @pytest.mark.compares
-@pytest.mark.parametrize(
-    ("name", "gpu"), [pytest.param("train_ddp", "cuda", marks=pytest.mark.long), ("train_fsdp", "rocm")]
-)
-def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, name: str, gpu: str) -> None:
+@pytest.mark.parametrize("name", [pytest.param("train_ddp", marks=pytest.mark.long), "train_fsdp"])
+def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(rig, run: Run, name: str) -> None:
     assert run.call("templates", "copy", name).returncode == 0
-    run.environment |= emulated_gpu(gpu) if available() else {"OMP_NUM_THREADS": "1"}
+    rig.variables |= STRICT
+    rig.host(run)
     train(run, name, 1_000_000)
     for replica in range(2):
         run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), "the replica trains")
@@ -52,7 +51,6 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert min(event.data["step"] for event in run.events(Kind.PROGRESS) if event.t > second) > saved["step"]
     weights = [[(run.folder / f"weights-{replica}-{rank}").read_text() for rank in range(2)] for replica in range(2)]
     assert weights[0] == weights[1]
-    assert not [log for log in run.paths.root.rglob("*.log") if VIOLATION in log.read_text()]
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
 
     report = run.call("report", str(run.paths.root)).stdout

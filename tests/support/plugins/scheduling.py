@@ -23,7 +23,12 @@ GROUPS = {
         "gpus/cuda/test_programs.py::test_replica_with_a_dead_link",
     ),
     # These share a build or an installation.
-    "native": ("gpus/native/", "gpus/emulated/", "clusters/slurm/test_fault_experiment.py"),
+    "native": (
+        "gpus/native/",
+        "gpus/emulated/",
+        "gpus/cuda/test_scenarios.py",
+        "clusters/slurm/test_fault_experiment.py",
+    ),
     "centre": ("clusters/centre/",),
     # The long tests of each file share a slow fixture or import.
     "oracle": ("processes/same_training/test_search.py",),

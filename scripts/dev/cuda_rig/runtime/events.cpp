@@ -37,6 +37,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
     Recorded recorded("record", handle, reinterpret_cast<long>(event));
     RETURN_IF_FAILS(require_health());
     cudaStream_t stream = resolve(handle);
+    enter_hardware_queue(stream);
     if (event->time) submit(stream, [time = event->time] { *time = Clock::now(); }, Start::AT_ONCE_IF_IDLE);
     Lock lock = lock_runtime();
     event->stream = stream;

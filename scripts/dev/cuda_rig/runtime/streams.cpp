@@ -24,6 +24,26 @@ std::deque<CUstream_st>& streams = *[] {
     return defaults;
 }();
 
+// One of HIP's in-order queues, which several streams share. Its last work ends at this position of this stream.
+struct HardwareQueue {
+    cudaStream_t stream = nullptr;
+    uint64_t position = 0;
+};
+
+// Returns null if each stream has its own.
+HardwareQueue* hardware_queue_of(cudaStream_t stream) {
+    static const long count = setting("RIG_QUEUES");
+    static auto& queues = *new std::vector<HardwareQueue>(MAX_DEVICES * count);
+    return count ? &queues[stream->device * count + stream->turn % count] : nullptr;
+}
+
+bool is_behind_another_stream(cudaStream_t stream) {
+    HardwareQueue* queue = hardware_queue_of(stream);
+    return queue && queue->stream && queue->stream != stream && queue->stream->finished < queue->position;
+}
+
+thread_local long host_waits = 0;
+
 std::chrono::microseconds kernel_lag() {
     static const std::chrono::microseconds lag{setting("RIG_KERNEL_US")};
     return lag;
@@ -74,12 +94,26 @@ void submit(cudaStream_t stream, Kernel kernel, Start start) {
     Lock lock = lock_runtime();
     if (stream->capture) return stream->capture->kernels.push_back(std::move(kernel));
     stream->changed.wait(lock, [&] { return stream->queue.size() < QUEUE_DEPTH; });
+    if (is_behind_another_stream(stream)) {
+        start = Start::QUEUED;
+        kernel = [earlier = *hardware_queue_of(stream), work = std::move(kernel)] {
+            if (wait_for(earlier.stream, earlier.position) == cudaSuccess) work();
+        };
+    }
     bool runs_here = start == Start::AT_ONCE_IF_IDLE && is_idle(stream);
     stream->submitted += 1;
+    if (HardwareQueue* queue = hardware_queue_of(stream)) *queue = {stream, stream->submitted};
     if (runs_here) return execute(stream, std::move(kernel), lock);
     stream->queue.push_back(std::move(kernel));
     if (!std::exchange(stream->has_thread, true)) std::thread(run_queue, stream).detach();
     stream->changed.notify_all();
+}
+
+void enter_hardware_queue(cudaStream_t stream) {
+    Lock lock = lock_runtime();
+    if (stream->capture || !is_behind_another_stream(stream)) return;
+    lock.unlock();
+    submit(stream, [] {}, Start::QUEUED);
 }
 
 cudaError_t launch(cudaStream_t handle, Kernel kernel, Start start) {
@@ -98,12 +132,13 @@ cudaError_t launch(cudaStream_t handle, Kernel kernel, Start start) {
 bool runs_at_once(cudaStream_t handle) {
     cudaStream_t stream = resolve(handle);
     Lock lock = lock_runtime();
-    return !kernel_lag().count() && !stream->capture && is_idle(stream);
+    return !kernel_lag().count() && !stream->capture && is_idle(stream) && !is_behind_another_stream(stream);
 }
 
 bool is_capturing(cudaStream_t handle) { return resolve(handle)->capture; }
 
 cudaError_t wait_for(cudaStream_t stream, uint64_t position) {
+    host_waits += 1;
     Lock lock = lock_runtime();
     while (stream->finished < position && !fatal_error()) stream->changed.wait_for(lock, ERROR_POLL_INTERVAL);
     return fatal_error() ? fail(fatal_error()) : cudaSuccess;
@@ -133,6 +168,9 @@ cudaError_t wait_for_device() {
 
 using namespace rig;
 
+// Returns how often this thread has waited for a stream or an event.
+extern "C" long rig_host_waits() { return host_waits; }
+
 cudaError_t cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) {
     *lowest = 0;
     *highest = -5;
@@ -148,6 +186,7 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int pri
     (*stream)->name = std::to_string(priority) + ":" + std::to_string(number);
     (*stream)->device = current_device();
     (*stream)->priority = priority;
+    (*stream)->turn = number + 1;  // the default stream has the first
     return cudaSuccess;
 }
 

@@ -10,6 +10,7 @@
 struct CUstream_st {
     int device = 0;
     int priority = 0;
+    long turn = 0;  // selects its hardware queue
     std::string name = "default";  // or its priority, and its number among the streams of that priority
     std::deque<rig::Kernel> queue;
     uint64_t submitted = 0;
@@ -27,6 +28,9 @@ cudaStream_t resolve(cudaStream_t handle);
 
 // Like `launch`, but for work that takes no time on a GPU, such as a wait for an event.
 void submit(cudaStream_t stream, Kernel kernel, Start start);
+
+// Puts what follows in this stream behind the work of other streams in its hardware queue.
+void enter_hardware_queue(cudaStream_t stream);
 
 // Waits until the stream has finished this number of kernels, or the GPU has failed.
 cudaError_t wait_for(cudaStream_t stream, uint64_t position);

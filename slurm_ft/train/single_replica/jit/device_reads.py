@@ -5,7 +5,7 @@ priorities. The collective blocks its own queue, and those of the streams that w
 stream whose queue still moves. If there is none, only an abort of the collective helps.
 
 Copies of up to 16 KiB are kernels in these queues, and the end of a larger copy may be signaled there. This follows
-from HIP's source, and is tested only on an emulated GPU. The same code runs on CUDA.
+from HIP's source, and is tested only on a model of its queues. The same code runs on CUDA.
 """
 
 from __future__ import annotations

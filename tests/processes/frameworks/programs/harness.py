@@ -7,6 +7,7 @@ A recipe with `trainings` trains several times, and numbers the steps of the lat
 `slow_steps`, that many steps of each training are slow enough for the snapshots that are spaced by their cost.
 """
 
+import ctypes
 import hashlib
 import json
 import os
@@ -27,7 +28,6 @@ STEPS_PER_EPOCH = 6
 MICRO_BATCHES = 2
 VOCABULARY = 32
 LENGTH = 8
-background_waits = []
 
 
 class Training:
@@ -77,20 +77,8 @@ def fault(place, step, parameter=None):
 
 
 def host_waits():
-    """Returns how often the training thread has waited for the emulated GPU."""
-    library = sys.modules.get("emulated_gpu.library")
-    return library.lib.host_wait_count() - len(background_waits) if library else 0
-
-
-def note_background_waits(kind):
-    original = kind.synchronize
-
-    def synchronize(self):
-        if threading.current_thread() is not threading.main_thread():
-            background_waits.append(kind)
-        original(self)
-
-    kind.synchronize = synchronize
+    """Returns how often this thread has waited for the GPU of the CUDA rig."""
+    return ctypes.CDLL("libcudart.so.13").rig_host_waits() if torch.cuda.is_available() else 0
 
 
 class SlowEvent(torch.cuda.Event):
@@ -189,8 +177,6 @@ def main(train):
     torch.save = save
     if torch.cuda.is_available():
         torch.cuda.Event = SlowEvent
-        note_background_waits(SlowEvent)
-        note_background_waits(torch.cuda.Stream)
     for name, recipe in json.loads(sys.argv[1]).items():
         faults = recipe.pop("faults").split()
         trainings = recipe.pop("trainings", 1)

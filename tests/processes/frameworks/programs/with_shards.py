@@ -1,4 +1,4 @@
-"""Sharded states on the emulated GPU. The plain variant does not call `keep`."""
+"""Sharded states on a GPU. The plain variant does not call `keep`."""
 
 import contextlib
 import time

@@ -5,18 +5,12 @@
 - A process that is forked after initialization cannot use the device.
 - A non-blocking copy to pinned memory arrives only when the host waits for it, so every such race is lost.
 - A graph replays kernels on the memory that it captured, and runs no Python.
-- Allocations beyond the device's memory fail.
 - A collective with a lost peer blocks its stream until it is aborted, and then leaves garbage.
 - The ranks of a replica must launch their collectives in one order.
 - On ROCm, streams take turns among GPU_MAX_HW_QUEUES in-order queues, whatever their priority. A collective blocks its
   own queue and those of the streams that wait for it, and so all later kernels, copies and events in them.
 
-With EMULATED_GPU_LAG, kernels still compute at once, but their streams and events report the end so many seconds later.
-A copy to the host that does not wait for a kernel that changes its source is then a violation. With
-EMULATED_GPU_COPY_RATE, in bytes per second, such copies take time, and read their source only at their end. Freeing
-the source before that, in another stream than the copy's, is a violation too.
-
-Not emulated: races between compute streams, Triton, the caching allocator, and memory shared by processes. Nor are
+Not emulated: lag, races between streams, Triton, the caching allocator, and memory shared by processes. Nor are
 torch's NCCL watchdogs: tests/gpus/cuda/test_survivors.py runs the real ones.
 """
 

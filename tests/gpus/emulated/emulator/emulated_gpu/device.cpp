@@ -25,8 +25,8 @@ constexpr int DEVICES = 2;
 constexpr uintptr_t UNREADABLE = uintptr_t{1} << 60;
 thread_local DeviceIndex current = 0;
 thread_local StreamId current_stream[DEVICES] = {};
-std::atomic<long> next_stream{1}, next_task{1}, host_waits{0};
-std::atomic<long> contexts{0}, capacity{0}, allocated{0}, peak{0};
+std::atomic<long> next_stream{1}, next_task{1};
+std::atomic<long> contexts{0}, allocated{0}, peak{0};
 DeviceIndex index_of(Device d) { return d.has_index() ? d.index() : current; }
 
 // A real driver silently spends about 0.5 GB on each context, so this is logged rather than raised.
@@ -37,15 +37,13 @@ void create_context(DeviceIndex device) {
 }
 
 // Streams. Kernels compute at once, so a stream holds only its pending copies and collectives, and the time at which
-// a lagging device reports the end of its work.
+// torch.cuda._sleep ends.
 using Clock = std::chrono::steady_clock;
-std::atomic<double> lag{0}, copy_rate{0};
 Clock::duration in_ticks(double seconds) {
     return std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(seconds));
 }
 struct Task {
     std::atomic<bool> done{false};
-    std::function<void()> read;  // of a slow copy, which takes its source's value as late as its stream allows
     std::function<void()> copy;  // empty for a collective, which Python completes
 };
 using Tasks = std::vector<std::shared_ptr<Task>>;
@@ -100,7 +98,6 @@ bool make_progress(const Tasks& tasks, bool copies) {
     std::lock_guard guard(lock);
     for (auto& task : tasks) {
         if (!task->done && !task->copy) return false;
-        if (task->read) std::exchange(task->read, nullptr)();
         if (!task->done && copies) task->copy(), task->done = true;
     }
     return true;
@@ -116,13 +113,7 @@ void await(const Work& work, bool copies, Clock::time_point until = {}) {
 }
 void host_wait(const Work& work) {
     TORCH_CHECK(!capture, "emulated GPU: the host waits while a graph is captured");
-    ++host_waits;
     await(work, true, work.end);
-}
-// Returns when a kernel that is launched now ends.
-Clock::time_point launch(StreamId id) {
-    append(id, {{}, Clock::now() + in_ticks(lag)});
-    return pending(id).end;
 }
 
 struct Guard : impl::DeviceGuardImplInterface {
@@ -181,40 +172,23 @@ C10_REGISTER_GUARD_IMPL(CUDA, Guard)
 struct Block {
     Storage host;
     long bytes;
-    StreamId stream;               // whose next allocation may get this memory
-    bool is_recorded = false;      // by record_stream, which delays that
-    std::weak_ptr<Task> reader{};  // the last slow copy from it
-    std::atomic<Clock::time_point> written{};  // the end of the last kernel that changes it in place
 };
 void release(void* context) {
     std::unique_ptr<Block> block(static_cast<Block*>(context));
     allocated -= block->bytes;
-    auto reader = block->reader.lock();
-    if (!reader || block->is_recorded) return;
-    std::lock_guard guard(lock);
-    if (reader->read && !std::ranges::count(streams[block->stream].tasks, reader))
-        fprintf(stderr, "emulated GPU: violation: a tensor is freed while another stream copies it to the host\n");
 }
 DataPtr device_pointer(const Storage& host, DeviceIndex device) {
     create_context(device);
     long bytes = host.nbytes();
-    TORCH_CHECK_WITH(OutOfMemoryError, allocated + bytes <= capacity, "CUDA out of memory. Tried to allocate ", bytes,
-                     " bytes on an emulated GPU with ", capacity - allocated, " bytes free.");
     peak = std::max<long>(peak, allocated += bytes);
     auto address = reinterpret_cast<uintptr_t>(host.data());
-    auto* block = new Block{host, bytes, current_stream[device]};
+    auto* block = new Block{host, bytes};
     return {reinterpret_cast<void*>(address ? address | UNREADABLE : 0), block, release, Device(kCUDA, device)};
 }
 Storage allocate_host(size_t bytes) { return Storage(Storage::use_byte_size_t(), bytes, GetCPUAllocator(), true); }
 Storage host_storage(const StorageImpl& s) {
     if (auto* own = s.data_ptr().cast_context<Block>(release)) return own->host;
     return Storage(Storage::use_byte_size_t(), s.nbytes(), DataPtr(s.data_ptr().get(), kCPU));  // from native/fake
-}
-Block* block_of(const Tensor& t) {
-    return t.defined() && t.is_cuda() ? t.storage().data_ptr().cast_context<Block>(release) : nullptr;
-}
-void note_write(const Tensor& t, Clock::time_point end) {
-    if (auto* block = block_of(t)) block->written = end;
 }
 struct DeviceAllocator : Allocator {
     DataPtr allocate(size_t bytes) override { return device_pointer(allocate_host(bytes), current); }
@@ -281,10 +255,7 @@ void kernel(const OperatorHandle& op, Stack* stack) {
     if ((alias && !alias->isWrite()) || name == "aten::set_" || name == "aten::is_set_to")
         return op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);  // metadata only
     Stack arguments = torch::jit::pop(*stack, schema.arguments().size()), call;
-    if (name == "aten::record_stream") {
-        if (auto* block = block_of(arguments[0].toTensor())) block->is_recorded = true;
-        return;
-    }
+    if (name == "aten::record_stream") return;
     DeviceIndex index = -1;
     std::vector<std::pair<Tensor, Tensor>> views;
     for (auto& value : arguments) {
@@ -306,10 +277,6 @@ void kernel(const OperatorHandle& op, Stack* stack) {
         host_wait(pending(current_stream[index]));
     } else if (computes) {
         await(pending(current_stream[index]), false);
-        auto end = launch(current_stream[index]);
-        for (size_t n = 0; n < arguments.size(); ++n)
-            if (schema.is_mutable({SchemaArgType::input, n}))
-                for (auto& t : tensors_of({arguments[n]})) note_write(t, end);
     }
     Stack results = call;
     op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), &results);
@@ -341,25 +308,12 @@ Tensor& copy(Tensor& target, const Tensor& source, bool non_blocking) {
     enter_queue(stream);  // a large copy uses a DMA engine, but HIP may signal its end through the queue
     Tensor to = host_view(target), from = host_view(source);
     bool deferred = non_blocking && target.is_cpu() && is_pinned(target.storage().data());
-    auto* block = block_of(source);
-    if (target.is_cpu()) {
-        auto start = pending(stream).end;
-        if (block && start < block->written.load())
-            fprintf(stderr, "emulated GPU: violation: a copy to the host does not wait for another stream's kernel\n");
-        append(stream, {{}, start + in_ticks(copy_rate ? source.nbytes() / copy_rate : 0)});
-    }
     if ((target.is_cpu() && !deferred) || (source.is_cpu() && !non_blocking)) host_wait(pending(stream));
-    bool reads_late = deferred && copy_rate;
-    if (!reads_late) await(pending(stream), source.is_cpu());
-    if (source.is_cuda() && target.is_cuda()) note_write(target, launch(stream));
+    await(pending(stream), source.is_cpu());
     if (capture) capture->push_back([to, from] { to.copy_(from); });
     if (!deferred) return to.copy_(from), target;
     auto task = std::make_shared<Task>();
-    auto value = std::make_shared<Tensor>();
-    task->read = [value, from] { *value = from.clone(); };
-    task->copy = [value, to = view_like(to, to.storage(), DispatchKey::CPU)] { to.copy_(*value); };
-    if (!reads_late) std::exchange(task->read, nullptr)();
-    if (reads_late && block) block->reader = task;
+    task->copy = [value = from.clone(), to = view_like(to, to.storage(), DispatchKey::CPU)] { to.copy_(value); };
     return append(stream, {{task}}), target;
 }
 }  // namespace
@@ -388,13 +342,9 @@ TORCH_LIBRARY_IMPL(aten, CUDA, m) { m.impl("copy_", &copy); }
 TORCH_LIBRARY(emulated_gpu, m) { m.def("host_view(Tensor t) -> Tensor", &host_view); }
 
 extern "C" {
-long host_wait_count() { return host_waits; }
-long context_mask() { return contexts; }
 void open_device(long device) { create_context(current = device); }
-void set_capacity(long bytes) { capacity = bytes; }
 void set_hardware_queues(long count) { hardware_queues.resize(count); }
 long new_stream() { return next_stream++; }
-void set_lag(double seconds, double bytes_per_second) { lag = seconds, copy_rate = bytes_per_second; }
 void spin(double seconds) {
     StreamId id = current_stream[current];
     append(id, {{}, pending(id).end + in_ticks(seconds)});
@@ -413,15 +363,12 @@ void unpin(void* address) {
 void drain_stream() { await(pending(current_stream[current]), true); }
 long get_device() { return current; }
 long set_device(long d) { return d < 0 ? -1 : std::exchange(current, d); }
-// Returns false if the device is out of memory, because an exception cannot pass through ctypes.
-bool resize(StorageImpl* storage, long bytes) {
-    if (allocated + bytes > capacity) return false;
+void resize(StorageImpl* storage, long bytes) {
     Storage resized = allocate_host(bytes);
     if (size_t kept = std::min<size_t>(bytes, storage->nbytes()))
         memcpy(resized.mutable_data(), host_storage(*storage).data(), kept);
     storage->set_data_ptr_noswap(device_pointer(resized, storage->device().index()));
     storage->set_nbytes(bytes);
-    return true;
 }
 long begin_task() {
     std::lock_guard guard(lock);

@@ -2,17 +2,14 @@
 
 import ctypes
 import os
-from ctypes import c_bool, c_double, c_long, c_void_p
+from ctypes import c_double, c_long, c_void_p
 
 lib = ctypes.CDLL(os.environ["EMULATED_GPU_LIBRARY"])
 lib.capturing.restype = lib.end_capture.restype = c_void_p
 lib.allocated_bytes.restype = lib.peak_bytes.restype = c_long
-lib.resize.restype = c_bool
 lib.resize.argtypes = lib.pin.argtypes = c_void_p, c_long
 lib.replay.argtypes = lib.unpin.argtypes = (c_void_p,)
-lib.set_capacity.argtypes = (c_long,)
 lib.spin.argtypes = (c_double,)
-lib.set_lag.argtypes = c_double, c_double
 
 
 def leak(value):

@@ -16,7 +16,7 @@ from emulated_gpu.library import lib
 DEVICES = 2
 HARDWARE_QUEUES = 4
 CLOCK_RATE = 2e9
-MEMORY = int(os.environ.get("EMULATED_GPU_MEMORY", PERSONALITY.memory))
+MEMORY = PERSONALITY.memory
 driver = SimpleNamespace(pid=None, initialized_at="", rng=[bytes(16)] * DEVICES)
 
 
@@ -129,8 +129,7 @@ def set_rng_state_all(states):
 def resize_storage(storage, size, original=torch.UntypedStorage.resize_):
     if not storage.is_cuda:
         return original(storage, size)
-    if not lib.resize(storage._cdata, size):
-        raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {size} bytes.")
+    lib.resize(storage._cdata, size)
     return storage
 
 
@@ -140,8 +139,6 @@ def distinct(function):
 
 
 def install(_):
-    lib.set_capacity(MEMORY)
-    lib.set_lag(float(os.environ.get("EMULATED_GPU_LAG", 0)), float(os.environ.get("EMULATED_GPU_COPY_RATE", 0)))
     if PERSONALITY.hip:
         lib.set_hardware_queues(int(os.environ.get("GPU_MAX_HW_QUEUES", HARDWARE_QUEUES)))
     torch.version.cuda = PERSONALITY.cuda
@@ -196,7 +193,7 @@ def device_properties(index):
         name=PERSONALITY.name,
         gcnArchName="gfx942" if PERSONALITY.hip else PERSONALITY.name,
         total_memory=MEMORY,
-        is_integrated=int(os.environ.get("EMULATED_GPU_INTEGRATED", 0)),
+        is_integrated=0,
         major=6,  # too old for Triton, so that torch does not try it
         minor=0,
         multi_processor_count=1,

@@ -8,7 +8,6 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 import torchft
-from emulated_gpu import collectives
 from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ReplicatedOptimizer, ft
@@ -17,8 +16,8 @@ from slurm_ft.train.replicas.optimizer import early_reduction
 from slurm_ft.train.single_replica.jit.exchange import ByteExchange
 from slurm_ft.train.single_replica.state.parallelism import find_sources
 from slurm_ft.train.single_replica.state.rank_state import RankState
-from tests.gpus.emulated.fork_server import FORK
-from tests.gpus.emulated.trainings import open_store, port_of, two_ranks
+from tests.gpus.cuda.fork_server import FORK
+from tests.gpus.cuda.trainings import open_store, port_of, two_ranks
 
 
 def small_state_takes_one_copy():
@@ -41,9 +40,9 @@ def exchange_selects_its_gpu():
     def body(rank):
         selected = []
 
-        def transfer(operations):
+        def transfer(operations, original=dist.batch_isend_irecv):
             selected.append(torch.cuda.current_device())
-            return collectives.batch_isend_irecv(operations)
+            return original(operations)
 
         def exchange_once():
             exchange = ByteExchange(torch.device("cuda", rank), ranks_per_node=2)
@@ -65,6 +64,14 @@ def late_quorum_keeps_the_launch_order(patched):
     nccl.install(torchft.process_group, survivors.configure_aborted)
     if patched:
         launch_order.install(torchft.manager)
+    positions = []
+
+    def allreduce(*args, original=dist.ProcessGroup.allreduce):
+        """Only torchft calls this method. DDP launches its collectives from C++."""
+        positions.append(dist.group.WORLD._get_sequence_number_for_group())
+        return original(*args)
+
+    dist.ProcessGroup.allreduce = allreduce
 
     def train(rank):
         if rank == 0:
@@ -90,6 +97,10 @@ def late_quorum_keeps_the_launch_order(patched):
             has_overlapped = bool(optimizer.sync._reducer._reductions)
             optimizer.step()
         assert manager.current_step() == 4 and (has_overlapped or not patched)
+        own = list(positions)
+        both = [None, None]
+        dist.all_gather_object(both, own)
+        assert own and both[0] == both[1], f"the ranks launch collectives in different places: {both}"
         dist.barrier()
         os._exit(0)
 

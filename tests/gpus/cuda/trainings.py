@@ -1,4 +1,4 @@
-"""Small trainings without an agent, for the scenarios on the emulated GPU and on the CUDA rig."""
+"""Small trainings without an agent, for the scenarios."""
 
 import contextlib
 import tempfile
@@ -17,7 +17,7 @@ from slurm_ft.train.single_replica import journal
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.jit import store
 from slurm_ft.train.single_replica.state.parallelism import find_sources
-from tests.gpus.emulated.fork_server import FORK
+from tests.gpus.cuda.fork_server import FORK
 
 TIMEOUT = 60
 LONG = timedelta(hours=1)

@@ -1,10 +1,10 @@
-"""Ranks that are forked after the real frameworks were imported can use the emulated GPU."""
+"""Ranks that are forked after the real frameworks were imported can use the GPU."""
 
 import asyncio
 import importlib.util
 import json
 import os
-import sys
+import shutil
 
 import pytest
 
@@ -12,7 +12,6 @@ from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Ranks
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.preload import modules_to_preload
-from tests.gpus.emulated.environment import emulated_gpu
 from tests.processes.local.running import environment
 
 FRAMEWORKS = """
@@ -36,11 +35,12 @@ os._exit(0)
 """
 
 
-def run_ranks(folder, personality, source, steps=None):
+def run_ranks(rig, source, steps=None):
     """Forks two ranks, and returns the JSON that each prints last."""
+    folder = rig.folder
     (folder / "train.py").write_text(source)
-    command = (sys.executable, "-u", str(folder / "train.py"))
-    environ = environment() | emulated_gpu(personality) | {"RANK": "0"}
+    environ = rig.environ(environment()) | {"RANK": "0", "RIG_GPUS": "2"}
+    command = (shutil.which("python", path=environ["PATH"]), "-u", str(folder / "train.py"))
     logs = [folder / f"{rank}.log" for rank in range(2)]
     cpus = frozenset(os.sched_getaffinity(0))
 
@@ -61,14 +61,14 @@ def run_ranks(folder, personality, source, steps=None):
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs the training frameworks")
-def test_frameworks_are_preloaded_without_opening_a_device(tmp_path):
-    results = run_ranks(tmp_path, "rocm", FRAMEWORKS)
+def test_frameworks_are_preloaded_without_opening_a_device(rig, tmp_path):
+    results = run_ranks(rig, FRAMEWORKS)
     assert not set(results[0].pop("random")) & set(results[1].pop("random"))
     for rank, result in enumerate(results):
         assert result == {"imported": [], "sum": 3, "ranks": [rank] * 3, "cache": str(tmp_path / "cache")}
 
 
-def test_import_may_count_amd_gpus_without_amdsmi(tmp_path):
+def test_import_may_count_the_gpus(rig, tmp_path):
     (tmp_path / "kernels.py").write_text(
         "import torch\nanswers = [torch.cuda.is_available(), torch.cuda.device_count()]"
     )
@@ -78,10 +78,10 @@ preloaded = "kernels" in sys.modules
 import kernels, torch
 print(json.dumps([preloaded, kernels.answers, torch.ones(3, device="cuda").sum().item()]))
 """
-    assert run_ranks(tmp_path, "rocm", source, ["kernels"]) == [[True, [True, 2], 3]] * 2
+    assert run_ranks(rig, source, ["kernels"]) == [[True, [True, 2], 3]] * 2
 
 
-def test_import_that_starts_the_driver_is_left_to_the_ranks(tmp_path, capfd):
+def test_import_that_starts_the_driver_is_left_to_the_ranks(rig, tmp_path, capfd):
     (tmp_path / "kernels.py").write_text("import torch\ntorch._C._cuda_getDeviceCount()")
     source = """
 import json, sys
@@ -89,7 +89,7 @@ preloaded = [name for name in ("torch", "kernels") if name in sys.modules]
 import kernels, torch
 print(json.dumps([preloaded, torch.ones(3, device="cuda").sum().item()]))
 """
-    assert run_ranks(tmp_path, "cuda", source, ["kernels", "torch"]) == [[["torch"], 3]] * 2
+    assert run_ranks(rig, source, ["kernels", "torch"]) == [[["torch"], 3]] * 2
     assert "importing kernels initializes a GPU" in capfd.readouterr().err
 
 
@@ -117,9 +117,9 @@ print(json.dumps([preloaded, kernels.answers, torch.cuda.current_device(), cache
         pytest.param("index = torch.cuda.current_device()", "initializes", marks=pytest.mark.long),
     ],
 )
-def test_import_may_ask_for_what_all_gpus_have_in_common(tmp_path, capfd, more, reason):
+def test_import_may_ask_for_what_all_gpus_have_in_common(rig, tmp_path, capfd, more, reason):
     (tmp_path / "kernels.py").write_text(QUERIES + more)
-    for preloaded, (name, memory), device, bus in run_ranks(tmp_path, "cuda", REPORT, ["kernels"]):
+    for preloaded, (name, memory), device, bus in run_ranks(rig, REPORT, ["kernels"]):
         assert preloaded == (not reason)
         assert "H100" in name and memory > 2**30
         assert (device, bus) == (1, 0xC1)

@@ -1,18 +1,18 @@
-"""Scenarios for the emulated GPU. As a program, this module is their fork server."""
+"""Scenarios about the memory and the copies of a training state. As a program, it serves all of test_scenarios.py."""
 
+import ctypes
 import os
 import signal
 import sys
 import tempfile
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 import torch
 import torch._dynamo
-from emulated_gpu import PERSONALITY
-from emulated_gpu.library import lib
 from torch.distributed.fsdp import CPUOffload, CPUOffloadPolicy, FullyShardedDataParallel, fully_shard
 from torch.overrides import TorchFunctionMode
 
@@ -26,82 +26,23 @@ from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.training_state import TrainingState
-from tests.gpus.emulated import queue_scenarios, replica_scenarios
-from tests.gpus.emulated.fork_server import FORK, TIMEOUT, die, exit_code, serve, start
-from tests.gpus.emulated.trainings import LONG, training, two_ranks
+from tests.gpus.cuda import queue_scenarios, replica_scenarios
+from tests.gpus.cuda.fork_server import FORK, TIMEOUT, die, exit_code, serve, start
+from tests.gpus.cuda.trainings import LONG, training, two_ranks
 from tests.support.waiting import wait_until
 
 
-def device_is_strict():
-    torch.cuda.set_device(1)
-    ones = torch.ones(4, device="cuda")
-    pinned = torch.zeros(4).pin_memory()
-    assert bool(torch.version.hip) == (os.environ["EMULATED_GPU"] == "rocm")
-    with pytest.raises(RuntimeError, match="same device"):
-        ones + pinned
-    assert pinned.copy_(ones, non_blocking=True).sum() == 0
-    torch.cuda.synchronize()
-    assert pinned.sum() == 4
-    assert exit_code(start(torch.cuda.set_device, 1)) == 1
-
-    graph = torch.cuda.CUDAGraph()
-    with torch.cuda.graph(graph):
-        doubled = ones * 2
-    graph.replay()
-    ones += 1
-    graph.replay()
-    assert doubled.tolist() == [4] * 4
-
-    assert torch.cuda.mem_get_info()[1] == PERSONALITY.memory
-    lib.set_capacity(1000)
-    for _ in range(2):
-        torch.empty(200, device="cuda")
-    with pytest.raises(torch.OutOfMemoryError):
-        torch.empty(300, device="cuda")
+def slow_down_copies():
+    """A layer's weights then take 0.1 s to reach the host, so a reader that does not wait for them is first."""
+    os.environ["RIG_COPY_RATE"] = "160000"
 
 
-def device_lags():
-    """An hour's lag never ends, and a short one has ended after a wait."""
-    torch.cuda.set_device(1)
-    side = torch.cuda.Stream()
-    weights = torch.ones(4, device="cuda")
-    pinned = torch.zeros(2, 4).pin_memory()
-    lib.set_lag(0.01, 1000)
-    with torch.cuda.stream(side):
-        pinned[0].copy_(weights, non_blocking=True)
-    weights += 1  # does not wait for that copy
-    pinned[1].copy_(weights, non_blocking=True)
-    weights += 1
-    torch.cuda.synchronize()
-    assert side.query() and pinned.tolist() == [[3] * 4, [2] * 4]
-
-    lib.set_lag(3600, 0)
-    weights += 1
-    event = torch.cuda.Event()
-    event.record()
-    assert side.query() and not event.query()
-    side.wait_event(event)
-    assert not side.query()
-
-    assert not torch.cuda.get_device_properties().is_integrated
-    os.environ["EMULATED_GPU_INTEGRATED"] = "1"
-    assert torch.cuda.get_device_properties().is_integrated
+def peak_bytes():
+    return torch.cuda.memory_stats()["requested_bytes.all.peak"]
 
 
-def copy_overtakes_a_kernel():
-    weights = torch.ones(4, device="cuda")
-    lib.set_lag(3600, 0)
-    weights += 1
-    with torch.cuda.stream(torch.cuda.Stream()):
-        weights.cpu()
-
-
-def copy_outlives_its_source():
-    weights = torch.ones(4, device="cuda")
-    lib.set_lag(0, 1000)
-    with torch.cuda.stream(torch.cuda.Stream()):
-        torch.zeros(4).pin_memory().copy_(weights, non_blocking=True)
-    del weights
+def host_waits():
+    return ctypes.CDLL("libcudart.so.13").rig_host_waits()
 
 
 def gpu_follows_the_model(kind):
@@ -116,12 +57,15 @@ def gpu_follows_the_model(kind):
             fully_shard(model, offload_policy=CPUOffloadPolicy())
         else:
             model.to(own)
-        torch.cuda.set_rng_state(torch.full((16,), 7, dtype=torch.uint8), own)
-        lib.set_device(0)
+        torch.cuda.set_rng_state(torch.full((16,), 4, dtype=torch.uint8), own)
+        with ThreadPoolExecutor() as pool:  # a new thread starts on GPU 0
+            pool.submit(check, rank, own, model).result()
+
+    def check(rank, own, model):
         sources = TrainingState([model], [])
         assert collectives.replica().gather(rank) == [0, 1]
         assert collectives.device_for(sources.device()) == own
-        assert rng.random_states()["cuda"] == bytes([7] * 16)
+        assert rng.random_states()["cuda"] == bytes([4] * 16)
         rng.load_random_states(rng.random_states() | {"cuda": bytes([8] * 16)})
         assert torch.cuda.get_rng_state(own).tolist() == [8] * 16
         wait_for_gpu()
@@ -170,7 +114,7 @@ def memory_estimate_matches(mode, fragments):
             run.optimizer.step()
     parameters = sum(parameter.numel() for parameter in run.model.parameters())
     estimate = MemoryWorkload(parameters, mode, gpus=1, fragments=fragments).device.total
-    peak = lib.peak_bytes()
+    peak = peak_bytes()
     assert estimate <= peak < 1.05 * estimate, (estimate / parameters, peak / parameters)
 
 
@@ -199,7 +143,7 @@ def sync_step_saves_an_upload_in_the_same_memory():
                 with HostTransfers() as transfers:
                     run.optimizer.step()
         weights = torch.cat([parameter.detach().cpu().view(-1) for parameter in run.model.parameters()])
-        results.put((round(transfers.bytes / weights.nbytes, 2), lib.peak_bytes(), weights.double().sum().item()))
+        results.put((round(transfers.bytes / weights.nbytes, 2), peak_bytes(), weights.double().sum().item()))
 
     assert [exit_code(start(rank, is_stock)) for is_stock in (True, False)] == [0, 0]
     stock_transfers, stock_peak, stock_weights = results.get()
@@ -211,6 +155,7 @@ def sync_step_saves_an_upload_in_the_same_memory():
 
 def donor_copies_into_pinned_memory():
     """Two joiners ask for different steps. The training goes on while their memory is allocated."""
+    slow_down_copies()
     may_allocate = threading.Event()
     buffers = weakref.WeakValueDictionary()
 
@@ -247,6 +192,7 @@ def donor_copies_into_pinned_memory():
 
 def offer_has_the_newest_shared_weights():
     """Right after a sync step, they are still on their way to the host."""
+    slow_down_copies()
     donor, joiner = (PeerTransport(LONG, host="127.0.0.1", key=b"k" * 32) for _ in range(2))
     with training() as run:
         for _ in range(4):
@@ -260,8 +206,8 @@ def offer_has_the_newest_shared_weights():
 
 def keeper_resumes_exactly(mode):
     """Kills DiLoCo right after a sync step, when its shared weights are still on their way to the host."""
+    slow_down_copies()
     results = FORK.SimpleQueue()
-    os.environ["FAKE_FAIL"] = "streamWait:1"  # marking live memory must not block the host
 
     def rank(mode, expected, killed_at=None):
         with training() as run:
@@ -269,11 +215,11 @@ def keeper_resumes_exactly(mode):
             restored = kept.restore()
             assert restored[:2] == expected, restored
             for step in range(restored.step + 1, 13):
-                waits = lib.host_wait_count()
+                waits = host_waits()
                 run.backward()
                 with kept.step():
                     run.optimizer.step()
-                assert step != 11 or lib.host_wait_count() == waits
+                assert step != 11 or host_waits() == waits
                 if step == killed_at:
                     kept.close(drop=False)  # completes the snapshot
                     die()

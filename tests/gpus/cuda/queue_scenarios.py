@@ -11,36 +11,21 @@ from unittest import mock
 import pytest
 import torch
 import torchft
-from emulated_gpu import collectives
-from emulated_gpu.library import lib
 from torchft.coordination import LighthouseServer
 
-from slurm_ft.train import ReplicatedOptimizer, ft
+from slurm_ft.train import ReplicatedOptimizer, ft, hooks
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
 from slurm_ft.train.replicas import nccl, survivors, watchdog
 from slurm_ft.train.replicas.healing import barrier
+from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.single_replica.jit import device_reads, store
 from slurm_ft.train.state.errors import InvalidState
-from tests.gpus.emulated.fork_server import FORK
-from tests.gpus.emulated.trainings import TIMEOUT, Training, assert_checkpoint_holds, open_store, port_of, two_ranks
+from tests.gpus.cuda.fork_server import FORK
+from tests.gpus.cuda.trainings import TIMEOUT, Training, assert_checkpoint_holds, open_store, port_of, two_ranks
 from tests.support.waiting import wait_until
 
 NEVER = 3600.0
 LONG = timedelta(seconds=NEVER)
-
-
-def streams_share_queues(expected):
-    """The environment sets two queues."""
-    streams = [torch.cuda.Stream(priority=priority) for priority in (0, 0, -1, -1)]
-    earlier = streams[2].record_event()
-    task = lib.begin_task()
-    with torch.cuda.stream(streams[0]):
-        lib.stream_wait_task(task)
-    events = [stream.record_event() for stream in streams]
-    assert [event.query() for event in events[1:]] == expected
-    assert earlier.query()
-    lib.end_task(task)
-    assert all(event.query() for event in events)
 
 
 # Heals
@@ -58,7 +43,8 @@ class Pair:
         """Runs `body(replica)` in both, and returns the first results."""
 
         def main(replica):
-            lib.set_hardware_queues(1)
+            os.environ["RIG_QUEUES"] = "1"
+            os.environ["CUDA_VISIBLE_DEVICES"] = str(replica)
             nccl.install(torchft.process_group, survivors.configure_aborted)
             survivors.install(torchft.manager, {}, lambda *args, **fields: None)
             torch.manual_seed(replica)
@@ -225,9 +211,11 @@ def moving_heal_outlasts_the_timeout():
 def with_silent_peer(write, queues, is_written=True):
     """Calls `write(store)` while rank 1 hangs in the third step. As over InfiniBand, NCCL reports no error."""
     store.ABORT_AFTER = NEVER
+    os.environ["RIG_QUEUES"] = str(queues)
+    hooks._apply_patches()  # or torch would end a rank that aborts
+    nccl_errors.abort_all = mock.Mock(side_effect=nccl_errors.abort_all)
 
     def train(rank):
-        lib.set_hardware_queues(queues)
         training = Training(folder)
         training.step(1)
         training.step(2)
@@ -251,7 +239,7 @@ def with_silent_peer(write, queues, is_written=True):
 
 
 def has_aborted():
-    return any(each.is_aborted for each in collectives.communicators.values())
+    return nccl_errors.abort_all.called
 
 
 def survivor_finds_a_free_queue():

@@ -4,9 +4,11 @@ import importlib.util
 
 import pytest
 
-from tests.gpus.emulated.environment import LAGGING, VIOLATION, emulated_gpu
+from tests.gpus.cuda.rig import LAGGING
 from tests.processes.frameworks.recipes import ALL_RECIPES_SECONDS, OPTIONS, assert_identical, command, repeated_updates
 from tests.processes.local.running import a_run
+
+pytestmark = pytest.mark.compares
 
 FAULT = "1:5:backward"
 LONG = pytest.mark.long
@@ -38,18 +40,19 @@ ZERO_CONFIG = {
 TRAINER_ZERO = {**SHORT, "deepspeed": ZERO_CONFIG}
 
 
-def train(tmp_path, program, recipes, *options, **variables):
+def train(rig, program, recipes, *options):
     """Returns the run's folder, and its output with the ranks' logs."""
     with_faults = {name: {**recipe, "faults": FAULT} for name, recipe in recipes.items()}
-    with a_run(tmp_path) as run:
-        run.environment |= emulated_gpu("rocm") | LAGGING | variables
-        run.start(*OPTIONS, *options, command=command(program, **with_faults))
+    with a_run(rig.folder) as run:
+        rig.variables |= LAGGING
+        rig.host(run)
+        run.start(*OPTIONS, *options, command=command(program, run.python, **with_faults))
         code, output = run.ended(ALL_RECIPES_SECONDS)
         output += "".join(log.read_text() for log in run.paths.root.rglob("*.log"))
         assert code == 0, output
     for name in recipes:
         assert_identical(run.folder / name, FAULT)
-    assert VIOLATION not in output and "the patch of" not in output, output
+    assert "the patch of" not in output, output
     return run.folder, output
 
 
@@ -64,18 +67,11 @@ def train(tmp_path, program, recipes, *options, **variables):
         pytest.param("trainer", 2, {"deepspeed": TRAINER_ZERO}, id="engine", marks=LONG),
     ],
 )
-def test_kill_repeats_at_most_one_update(tmp_path, program, ranks, recipes):
+def test_kill_repeats_at_most_one_update(rig, program, ranks, recipes):
     packages = {"deepspeed" for name in recipes if name.startswith("deepspeed")}
     packages |= {"transformers"} if program == "trainer" else set()
     if missing := [package for package in sorted(packages) if not importlib.util.find_spec(package)]:
         pytest.skip(f"needs {missing[0]}")
-    folder, _ = train(tmp_path, program, recipes, f"--ranks-per-node={ranks}", "--keeper=snapshot")
+    folder, _ = train(rig, program, recipes, f"--ranks-per-node={ranks}", "--keeper=snapshot")
     for name in recipes:
         assert len(repeated_updates(folder / name)) <= 1, name
-
-
-@LONG
-def test_integrated_gpu_gets_no_snapshots_by_default(tmp_path):
-    folder, output = train(tmp_path, "shards", {"fsdp2": FSDP2}, "--ranks-per-node=2", EMULATED_GPU_INTEGRATED="1")
-    assert "the GPU shares its memory with the host" in output
-    assert repeated_updates(folder / "fsdp2") == [1, 2, 3, 4]

@@ -31,7 +31,7 @@ from slurm_ft import env
 from slurm_ft.core.vote_errors import StepRejected
 from slurm_ft.train.patches.torchft_internals import ClientProxy
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import Confirm

@@ -28,7 +28,7 @@ from typing import Any
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime.communication.address import own_address
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.util.threads import in_thread
 
 SETUP_FACTOR = 10.0

@@ -26,7 +26,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import streams, survivors
 from slurm_ft.train.replicas.reductions import has_future
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 NO_TIMEOUT = timedelta(days=1)
 """Replaces a timeout of torchft whose job the watchdog or the controller's hang detector does."""

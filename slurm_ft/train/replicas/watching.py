@@ -12,7 +12,7 @@ from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.replicas import group_setup, launch_order, nccl, survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.monitors.final_weights import FinalWeights
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 TORCHFT_LOGGERS = ("torchft.manager", "torchft.local_sgd")
 ROUTINE_MESSAGES = (

@@ -1,8 +1,7 @@
-"""Reads a rank's position and the run's timeouts from its environment variables. Needs only the standard library."""
+"""Reads a rank's position from its environment variables. Needs only the standard library."""
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Mapping
@@ -15,8 +14,6 @@ from slurm_ft.errors import UsageError
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
-
-TIMEOUTS = "SLURM_FT_TIMEOUTS"
 
 
 @dataclass(frozen=True)
@@ -98,8 +95,3 @@ def global_world_size(group: ProcessGroup | None = None) -> int:
     """
     info = RankInfo.from_environ().in_group(group)
     return info.replicas * info.ranks
-
-
-def default_timeouts(environ: Mapping[str, str] = os.environ) -> dict[str, float]:
-    """Returns the run's default timeouts in seconds, by torchft's argument names. Empty outside a run."""
-    return dict(json.loads(environ.get(TIMEOUTS) or "{}"))

@@ -22,8 +22,8 @@ from slurm_ft.train.recovery.keeping import Restored
 from slurm_ft.train.recovery.resume import Recovery, Store, newest
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.monitors import protection
-from slurm_ft.train.runtime.rank_info import default_timeouts
 from slurm_ft.train.runtime.stopping import ending, updates
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.single_replica import step_state
 from slurm_ft.train.single_replica.jit.store import JitStore
 from slurm_ft.train.single_replica.journal import JournaledTraining

@@ -17,7 +17,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchtitan_bases import FTManagerBase
 from slurm_ft.train.replicas import manager as ft
 from slurm_ft.train.runtime.communication.address import state_address
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.sync import SyncManager
 
 

@@ -26,7 +26,8 @@ from slurm_ft.train.patches.torch_internals import fsdp_unit_parameters
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.runtime.communication.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
-from slurm_ft.train.runtime.rank_info import RankInfo, default_timeouts
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import CommittedLoader, MicroBatchLoader, ReplicaLoader, Source
 from slurm_ft.train.titan.own_data.earlier.runs import mark_if_new

@@ -26,7 +26,7 @@ from slurm_ft.keeper import address, pieces, server, store
 from slurm_ft.keeper.network import Listener
 from slurm_ft.train.events import Publisher
 from slurm_ft.train.patches import import_hooks, observer, torch_internals
-from slurm_ft.train.runtime import rank_info
+from slurm_ft.train.runtime import timeouts
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.single_replica.jit import hand_over
@@ -156,7 +156,7 @@ def _rank(hardware: Hardware, group: Callable[[], distributed.Group]) -> Attribu
 
 def _objects(cluster: Cluster, hardware: Hardware, group: Callable[[], distributed.Group]) -> Objects:
     real_memfd = syscalls.memfd_create
-    real_timeouts = rank_info.default_timeouts
+    real_timeouts = timeouts.default_timeouts
 
     def memfd_create(name: str) -> int:
         with open(real_memfd(name), "rb") as file:

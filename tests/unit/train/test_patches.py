@@ -18,8 +18,8 @@ from slurm_ft.train.patches import observer, registry, torch, torchft, torchft_i
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_FILES = [*TRAIN.glob("patches/**/*.py"), *TRAIN.glob("single_replica/patches/*.py")]
 PATCH_SOURCE = "\n".join(file.read_text() for file in PATCH_FILES)
-PLAIN_CLASS = re.compile(r"^class (\w+):\n(?: .*\n|\n)*", re.MULTILINE)
-"""A class without a base, which inherits no names from another package."""
+PLAIN_CLASS = re.compile(r"^class (\w+)(?:\(abc\.ABC\))?:\n(?: .*\n|\n)*", re.MULTILINE)
+"""A class without a base other than ABC, which inherits no names from another package."""
 PLAIN_CLASSES = {name for file in TRAIN.rglob("*.py") for name in PLAIN_CLASS.findall(file.read_text())}
 PRIVATE_IN_PATCHES = set(
     re.findall(r'[."](_[a-z]\w*)', PLAIN_CLASS.sub(lambda match: match[0].replace("self.", ""), PATCH_SOURCE))
@@ -230,7 +230,7 @@ def test_only_the_chooser_and_older_versions_need_the_file_of_an_old_torchtitan(
 
 
 def is_private(name):
-    return re.match(r"_[A-Za-z]", name) is not None and name not in ("_replace", "_asdict")  # NamedTuple's API
+    return re.match(r"_[A-Za-z]", name) is not None and name not in ("_make", "_replace", "_asdict")  # NamedTuple's API
 
 
 def root_name(node):
@@ -252,7 +252,7 @@ def violations(source):
     stdlib = {name for name, package in imported.items() if package in sys.stdlib_module_names}
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef)]
     nested = {item.name for function in functions for item in function.body if isinstance(item, ast.FunctionDef)}
-    plain = {name for name in PLAIN_CLASSES if imported.get(name, "slurm_ft") == "slurm_ft"}
+    plain = {name for name in PLAIN_CLASSES if imported.get(name, "slurm_ft") == "slurm_ft"} | {"abc.ABC"}
     ours = [node for node in nodes if isinstance(node, ast.ClassDef) and set(map(ast.unparse, node.bases)) <= plain]
     in_our_classes = {node for owner in ours for node in ast.walk(owner)}
     for node in nodes:

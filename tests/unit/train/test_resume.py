@@ -36,7 +36,7 @@ def offer(training, *stores):
 
 def test_recovery_needs_no_torch():
     modules = (
-        "single_replica.claiming single_replica.released recovery.resume world.processes world.results world.seeds"
+        "single_replica.claiming single_replica.migrations recovery.resume world.processes world.results world.seeds"
     )
     program = f"import sys, {', '.join(f'slurm_ft.train.{name}' for name in modules.split())}; print(*sys.modules)"
     imported = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout

@@ -136,9 +136,9 @@ class GradientReducer(BucketReducer):
     def finish(self) -> None:
         early = dict(self._reductions)
         self._start_remaining()
-        self._destinations = {each: local_shard(each.grad) for each in self.parameters if each.grad is not None}
         self._stream.join()  # it does not wait for the all-reduces yet, so the checks run beside the last ones
-        with torch.no_grad():
+        with torch.no_grad():  # which also makes a DTensor's shard cheap to get
+            self._destinations = {each: local_shard(each.grad) for each in self.parameters if each.grad is not None}
             bounds = [reduction.extremes for reduction in self._reductions.values()]
             self.is_nonfinite = ~torch.cat(bounds).isfinite().all() if bounds else False
             before = [reduction.checksum for reduction in early.values()]

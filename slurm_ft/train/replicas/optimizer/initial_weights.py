@@ -20,7 +20,8 @@ from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.watchdog import FIRST_STEP_FACTOR
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.rank_info import RankInfo, default_timeouts
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State
 
 POLL_INTERVAL = 0.2

@@ -50,7 +50,8 @@ from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.replicas.optimizer.unsaved_state import BestFiles, StepReads
 from slurm_ft.train.runtime import managers, refusal
 from slurm_ft.train.runtime.communication.address import own_address, state_address
-from slurm_ft.train.runtime.rank_info import RankInfo, default_timeouts
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import absolute

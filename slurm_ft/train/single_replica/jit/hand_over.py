@@ -32,7 +32,7 @@ from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.train.notices import warn
 from slurm_ft.train.runtime import keeper_request
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.single_replica.catalog import Catalog
 from slurm_ft.train.single_replica.state.checksums import checksum
 from slurm_ft.util import lookup, procfs

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from slurm_ft.keeper.client import REPLY_TIMEOUT
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 Identity = tuple[int, str, str]
 

@@ -14,7 +14,7 @@ from slurm_ft.train.replicas.local_sgd import DiLoCo
 from slurm_ft.train.replicas.manager import Manager, PeerTransport
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
-from slurm_ft.train.runtime import progress, rank_info
+from slurm_ft.train.runtime import progress, timeouts
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.monitors.weights import LoadTracker, WeightMonitor
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -63,7 +63,7 @@ class Loop:
             self.model.load_state_dict(state["model"])
             optimizer.load_state_dict(state["optimizer"])
 
-        limits = {name: timedelta(seconds=seconds) for name, seconds in rank_info.default_timeouts().items()}
+        limits = {name: timedelta(seconds=seconds) for name, seconds in timeouts.default_timeouts().items()}
         group = torchft.ProcessGroupGloo if self.script.is_gloo else torchft.ProcessGroupNCCL
         manager = kind(
             pg=group(limits["process_group"]),

@@ -27,7 +27,7 @@ from slurm_ft.train.replicas.healing.transport.receiver import Fetch, PartialSta
 from slurm_ft.train.replicas.healing.transport.routes import Avoided, Lane, Route, routes_over
 from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
 from slurm_ft.train.runtime import gpu, progress
-from slurm_ft.train.runtime.rank_info import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
 from slurm_ft.train.state.codec import flatten
 

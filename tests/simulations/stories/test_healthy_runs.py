@@ -171,7 +171,7 @@ def test_replica_0_that_heals_in_the_last_step_is_not_stopped_before_its_report(
 
 @pytest.mark.usefixtures("exact_seed")
 def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
-    training = play(10200870, without_faults(10200870, draw(10200870)))
+    training = play(4, without_faults(10200870, draw(10200870)))
     (stopped,) = (attempt for attempt in training.judge.attempts.values() if attempt.replica == 2)
     assert sorted(process.code for process in stopped.processes) == [-15, 1]
     assert not training.cluster.events(Kind.RANK_FAILED)
@@ -179,7 +179,7 @@ def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
 
 @pytest.mark.usefixtures("exact_seed")
 def test_late_starters_finish_together_if_the_quorum_needs_both():
-    training = play(10300326, without_faults(10300326, draw(10300326)))
+    training = play(3, without_faults(10300326, draw(10300326)))
     assert "own_writer_repeats" in training.judge.exempted
     assert training.code == 0
 

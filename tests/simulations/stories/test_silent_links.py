@@ -36,7 +36,7 @@ def test_the_others_commit_again_within_two_minutes(loop, replicas, host, is_glo
 @pytest.mark.usefixtures("exact_seed")
 def test_three_replicas_meet_again_after_only_two_have_finished_an_all_reduce():
     script = Script(default_timeouts=True, min_replicas=2, steps=9, step_seconds=2.2, is_gloo=False)
-    training = play(2, Plan(script, [Strike("link-silent", "votes on step 6", host="node2", seconds=FOR_GOOD)]))
+    training = play(1, Plan(script, [Strike("link-silent", "votes on step 6", host="node2", seconds=FOR_GOOD)]))
     assert any(note.data.get("regroup") for note in training.cluster.events(Kind.NOTE))
     assert blamed(training) == ["node2"]
 

@@ -75,6 +75,7 @@ LINES = "SLURM_FT_LINES"
 OPTIONS = "SLURM_FT_OPTIONS"
 SIGNAL = "SLURM_FT_SIGNAL"
 SIGNALS_ALL = "SLURM_FT_SIGNALS_ALL"
+JOINED_JOB = "SLURM_FT_JOINED_JOB"
 SRUN_MPI = "SLURM_FT_SRUN_MPI"
 CHAIN = "SLURM_FT_CHAIN"
 FIRST_JOB = "SLURM_FT_FIRST_JOB"
@@ -155,6 +156,7 @@ VARIABLES = (
     Variable(JOB, "agent", "the run's job ID, so the srun wrapper can detect jobs that a rank submits"),
     Variable(JOB_NAME, "launcher", "the original SLURM_JOB_NAME, which srun overwrites with the job step's name"),
     Variable(SIGNALS_ALL, "launcher", "set if Slurm may preempt the job with a SIGTERM that also reaches the ranks"),
+    Variable(JOINED_JOB, "launcher", "set in a job that has joined the run, to an ID of that stay"),
     Variable(SRUN_MPI, "launcher", "set if the srun in your command would have connected its tasks through MPI"),
     Variable(STEP, "launcher", "identifies the processes of a local job step for cleanup"),
     Variable(SCRATCH, "agent", "the node-local scratch directory, if the site has one"),

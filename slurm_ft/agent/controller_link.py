@@ -12,6 +12,7 @@ from slurm_ft.agent.outbox import Outbox
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import AgentClient
+from slurm_ft.wire.job_messages import JobReport
 from slurm_ft.wire.peer_stream import address_towards
 from slurm_ft.wire.protocol import AgentIdentity, AgentMessage, Command, Heartbeat, Progress, Report
 
@@ -87,7 +88,7 @@ class ControllerLink:
             self._last_received = time.monotonic()
             return command
 
-    def send_heartbeat(self, heartbeat: Heartbeat) -> None:
+    def send_heartbeat(self, heartbeat: Heartbeat | JobReport) -> None:
         self._heartbeat_due.clear()
         self._client.send(heartbeat)
 

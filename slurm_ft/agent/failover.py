@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from slurm_ft import env
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
@@ -125,6 +126,7 @@ class HeadFailover:
         self._silence = silence
         self._on_epoch = on_epoch
         self._resigned = False
+        self._may_start_head = env.JOINED_JOB not in os.environ  # a head belongs to the job of its session
         self._election = Election(index, host, spec.policy.head_timeout)
         self._outage = _SlurmOutage(paths)
         self._check_interval = spec.policy.orphan_timeout / CHECKS_PER_ORPHAN_TIMEOUT
@@ -149,7 +151,7 @@ class HeadFailover:
             # An occasional try during an outage changes the lease. A deposed head ends the job if it stops changing.
             patience = self._check_interval if self._outage.ongoing else 0.0
             should_claim = self._election.should_claim(time.monotonic(), self._silence(), current, patience)
-            if should_claim and not self._resigned:
+            if should_claim and self._may_start_head and not self._resigned:
                 assert current is not None
                 await self._take_over(current)
 
@@ -261,7 +263,7 @@ class HeadFailover:
         agent, whose ranks are already stopped, withdraws from the election.
         """
         self._resigned = True
-        current = await self._abandoned_claim()
+        current = await self._abandoned_claim() if self._may_start_head else None
         if current is None:
             return
         claim = self._next_claim(current, self._silence())

@@ -36,6 +36,7 @@ COMMANDS = {
     "save": "Save a checkpoint now.",
     "export": "Convert a checkpoint of titan to a model for transformers.",
     "replace": "Move a node's ranks to a spare node.",
+    "join": "Give this job's nodes to a running training.",
     "nodes": "Show failures by node and cause, and name the nodes to drain.",
     "check": "Run node health checks.",
     "stop": "Stop a run gracefully, saving a checkpoint first.",

@@ -25,7 +25,7 @@ from slurm_ft.head.skipping import skip_reason
 from slurm_ft.health.slingshot import vni_warning
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.node_assignment import assign
+from slurm_ft.launch.node_assignment import assign_to_run
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
@@ -277,13 +277,13 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
 
 def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
     """Returns the command line of each replica's job step."""
-    layout = assign(list(location.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
+    layout = assign_to_run(location.hosts, spec)
     python = IMAGE_PYTHON if spec.replica.image else sys.executable
     rank = shlex.join(rank_argv(spec.replica.command, python, spec.replica.hooks))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
     copy = staging_dir(paths.root, spec.stage, os.environ)
-    for replica, hosts in enumerate(layout.replicas):
+    for replica, hosts in enumerate(filter(None, layout.replicas)):
         request = StepRequest(paths, replica, 1, tuple(hosts))
         lines.append(shlex.join(backend_of(spec.cluster).step_argv(request, spec, copy)))
     return "\n".join(lines)

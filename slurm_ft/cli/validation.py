@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from slurm_ft.agent.launchers import check_launcher
-from slurm_ft.cli.common import warn
+from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.cli.launch_options import apply_gpu_masks, apply_launch_options
 from slurm_ft.cli.spec_options import make_spec, preset_of
 from slurm_ft.core.spec import RunSpec
@@ -39,12 +39,22 @@ def checked_spec(
         ranks = gpus or 1
     spec = make_spec(options, options["cluster"], ranks)
     check_launcher(spec.replica)
+    has_minimum = "min_replicas" in given or is_explicit("min_replicas")
     if nodes is not None and nodes < spec.hosts:
-        raise UsageError(
-            f"the run needs {spec.hosts} nodes, but the allocation has {nodes}",
-            "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
-        )
+        _check_smaller_job(spec, nodes, has_minimum)
     return spec
+
+
+def _check_smaller_job(spec: RunSpec, nodes: int, has_minimum: bool) -> None:
+    """Raises UsageError unless the user has said that the replicas which fit may train without the others."""
+    fitting = spec.replicas_on(nodes)
+    is_partial = 0 < fitting < spec.replicas
+    if is_partial and has_minimum and fitting >= spec.policy.min_replicas:
+        return
+    hint = "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes"
+    if is_partial:
+        hint += f". With --min-replicas {fitting}, it trains on these, and `slurm-ft join` adds the others"
+    raise UsageError(f"the run needs {spec.hosts} nodes, but the allocation has {nodes}", hint)
 
 
 def check_run_line(

@@ -38,6 +38,7 @@ from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.injector import Injector
+from slurm_ft.controller.joined_jobs import JoinedJobs
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.lighthouse.held_back import HeldBack
@@ -131,7 +132,7 @@ class Controller:
 
         # Each group needs only those before it.
         self._create_monitors()
-        self._create_launchers(copy)
+        self._create_launchers(session, copy)
         self._create_stop_handlers()
         self._create_recovery_helpers()
         self._create_inputs(session)
@@ -168,7 +169,7 @@ class Controller:
         )
         self.layout = LayoutCheck(spec, supervisor)
 
-    def _create_launchers(self, copy: str) -> None:
+    def _create_launchers(self, session: str, copy: str) -> None:
         """Creates the parts that launch processes and carry out the decisions."""
         paths = self.paths
         spec = self._spec
@@ -180,8 +181,16 @@ class Controller:
         self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.agents, self.keepers, list_stored)
         self.jit = JitTracker(supervisor, self.agents, self.training, uses_keepers=lambda: self.write_behind.is_needed)
         self.standbys = Standbys(paths, spec, launcher, self.agents.send, spawn)
+        self.jobs = JoinedJobs(spec.policy, session, supervisor, self.agents, spawn)
         self.steps = Steps(
-            paths, launcher, self.agents, self.standbys, spawn, self._on_step_exit, self.jit.protect_survivors
+            paths,
+            launcher,
+            self.agents,
+            self.standbys,
+            spawn,
+            self._on_step_exit,
+            self.jit.protect_survivors,
+            self.jobs,
         )
         self.deputy = Deputy(paths, launcher, self.agents.send, spawn)
         self.staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, self.recorder.wakeup.set)
@@ -196,6 +205,7 @@ class Controller:
             failures=self.failures,
             liveness=self.liveness,
             injected_link_seconds=supervisor.injected_link_seconds,
+            state=supervisor.get_state,
         )
         supervisor.effects = self._effects  # they need the supervisor themselves
 
@@ -245,7 +255,7 @@ class Controller:
         spawn = self.tasks.spawn
         self.memory_release = MemoryRelease(self.paths, spec.policy, supervisor, self.write_behind, self.keepers, spawn)
         self.network_tests = NetworkTests(spec, self._launcher.allocation, supervisor, spawn)
-        self.moves = MoveCoordinator(spec.policy, supervisor, self.agents, self.checkpoints.catalog)
+        self.moves = MoveCoordinator(spec.policy, supervisor, self.agents, self.checkpoints.catalog, self._clock)
         self.survivors = SurvivorNotifier(supervisor, self.agents, self.training, spawn)
         self.protection = ProtectionTracker(spec, supervisor, self.agents, self.checkpoints, self.keepers.copies)
 
@@ -265,6 +275,7 @@ class Controller:
             steps=self.steps,
             standbys=self.standbys,
             deputy=self.deputy,
+            jobs=self.jobs,
             confirmations=Confirmations(self.agents, self.lease, majority, held_back),
             final_saves=FinalSaves(
                 policy,
@@ -421,6 +432,7 @@ class Controller:
             now = time.monotonic()
             if now - self._ticked_at > PAUSE_THRESHOLD:  # the silence was this process's, and not the agents'
                 self.failures.reset_timers(now)
+                self.jobs.reset_timers(now)
             self._ticked_at = now
             self.check_timers(now)
             if now - scanned_at >= self.agents.heartbeat_interval / 2:
@@ -434,6 +446,7 @@ class Controller:
         """Runs the checks that are cheap enough for every tick."""
         self.startup.check_adopted()
         self.liveness.check(now)
+        self.jobs.check(now)
         self.stopper.save_requests.remind(self.supervisor.state, now)
         self.dispatcher.confirmations.advance(now)
         self.training.flush_commits_if_due()
@@ -492,6 +505,7 @@ class Controller:
         await self.checkpoints.catalog.close()
 
     async def _shut_down(self) -> None:
+        self.jobs.dismiss_all()
         await self._end_services()
         await self.staging.end()
         self.files.post(partial(self.paths.stop.unlink, missing_ok=True))

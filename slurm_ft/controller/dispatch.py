@@ -15,6 +15,7 @@ from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import HostProber
 from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.controller.joined_jobs import JoinedJobs
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.loop import Supervisor
@@ -57,6 +58,7 @@ class Dispatcher:
     steps: Steps
     standbys: Standbys
     deputy: Deputy
+    jobs: JoinedJobs
     confirmations: Confirmations
     final_saves: FinalSaves
     training: TrainingTracker
@@ -94,6 +96,8 @@ class Dispatcher:
         elif message["type"] == "disconnected":
             self.agents.mark_disconnected(name, time.monotonic())
             self.standbys.lost(name)
+        elif message["type"] == "job":
+            self.jobs.on_report(name, message)
         elif message["type"] == "ready":
             if message["number"].startswith(protocol.DEPUTY_PREFIX):
                 self.deputy.ready(name, message["number"])
@@ -182,7 +186,10 @@ class Dispatcher:
     def _on_heartbeat(self, name: bytes, agent: AgentRecord, message: protocol.Heartbeat) -> None:
         """Passes a heartbeat's news to the parts. Queues its acknowledgement, or asks for a hello after a loss."""
         now = time.monotonic()
-        self._pass_on_stop_signals(name, message)
+        if job := self.supervisor.state.job_on(agent.host):
+            self.jobs.on_signals(job, name, message)
+        else:
+            self._pass_on_stop_signals(name, message)
         agent.jit = message.get("jit", "")
         if message.get("keeper"):
             self.keepers.start_on_demand(self.supervisor.state)

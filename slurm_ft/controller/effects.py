@@ -14,7 +14,7 @@ from slurm_ft.controller.services.staging import BUSY, Staging
 from slurm_ft.controller.steps import Launched, Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import Replica
+from slurm_ft.core.state import Replica, RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.wire import protocol
@@ -34,6 +34,7 @@ class ClusterEffects:
     failures: FailureDetector
     liveness: LivenessMonitor
     injected_link_seconds: Callable[[str], float]
+    state: Callable[[], RunState]
     cancelled: bool = False
     """Slurm is about to kill the job, so ranks get at most `kill_grace` to exit."""
 
@@ -66,13 +67,15 @@ class ClusterEffects:
     def start_ranks(self, replica: Replica) -> None:
         self.training.progress.started(replica.id, replica.attempt)
         self.failures.on_ranks_started(replica)
+        has_diverged = replica.failure is not None and replica.failure.diverged
+        has_keepers = self.state().job_of(replica) is None
         command: protocol.Start = {
             "type": "start",
             "attempt": replica.attempt,
             "every": self.agents.heartbeat_interval,
             "first_host": replica.addresses[0],
             "port": replica.agents[0],
-            "kept": replica.failure is None or not replica.failure.diverged,
+            "kept": has_keepers and not has_diverged,
         }
         if replica.step_to_skip is not None:
             command["given_up_step"] = replica.step_to_skip

@@ -117,4 +117,6 @@ class Injector:
     def _kill_client(self, replica: Replica) -> str:
         if not backend_of(self._spec.cluster).uses_slurm:
             return f"a {self._spec.cluster} run has no srun; use `agent`"
+        if self._state().job_of(replica):
+            return "the replica's srun runs in another job; use `agent`"
         return "the replica's job step is not running" if replica.pid is None else kill(replica.pid)

@@ -16,6 +16,7 @@ from slurm_ft.core import actions, decide, move_decisions, phases, run_end
 from slurm_ft.core.commits import OpenCommits, to_record
 from slurm_ft.core.event_data import as_record
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.replica_transitions import is_behind
@@ -223,6 +224,8 @@ class Supervisor:
                 self.record(Kind.SAVE_REQUESTED, **request)
             case actions.EndRun(code, why, reason):
                 self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=reason)
+            case _ if isinstance(action, actions.JobAction):
+                self._perform_for_job(action)
             case _:
                 self._perform_move(action)
 
@@ -237,6 +240,24 @@ class Supervisor:
     def _advice(self, leaving: Replica) -> dict[str, object]:
         """Returns the event field that tells the user how to get a replica back, if there is a way."""
         return _nonempty(advice=run_end.how_to_regrow(leaving, self.state, self._policy, self._run_dir))
+
+    def _perform_for_job(self, action: actions.JobAction) -> None:
+        match action:
+            case actions.PlaceReplica(replica, hosts):
+                job = self.state.job_on(hosts[0])
+                self.record(Kind.REPLICA_PLACED, replica, hosts=list(hosts), job_id=job.slurm_id if job else "")
+            case actions.VacateReplica(replica, why):
+                vacated = self.state.replicas[replica]
+                self.record(Kind.REPLICA_VACATED, replica, why=why, hosts=list(vacated.hosts), **self._advice(vacated))
+            case actions.BeginLeave(job_key, cause, why, within, is_signaled):
+                job_id = self.state.jobs[job_key].slurm_id
+                why = f"job {job_id} is lost: {why}" if cause is LeaveCause.LOST else f"job {job_id} leaves: {why}"
+                leave = {"cause": cause, "why": why, "within": within, **_nonempty(signaled=is_signaled)}
+                self.record(Kind.JOB_LEAVING, job=job_key, job_id=job_id, **leave)
+            case actions.SaveForLeave(why, within):
+                self.record(Kind.SAVE_REQUESTED, **save_request(self.state, why, round(max(0.0, within), 1)))
+            case actions.EndJob(job_key):
+                self.record(Kind.JOB_LEFT, job=job_key, job_id=self.state.jobs[job_key].slurm_id)
 
     def _perform_move(self, action: move_decisions.Action) -> None:
         match action:

@@ -1,6 +1,7 @@
 """Connects planned moves (core/move_state.py) to the agents and to the user's requests.
 
-A move pauses the ranks. The snapshot for a stop (core/saves.py) is taken with the same pause.
+A move pauses the ranks. The snapshot for a stop (core/saves.py) is taken with the same pause, and the replicas of a
+joined job leave with it (core/job_decisions.py).
 
 Each heartbeat says which pause the agent knows of and how far its ranks are. So a lost command or a restart of the
 controller is made up for by the next heartbeat.
@@ -19,6 +20,7 @@ from slurm_ft.controller.checkpoints.catalog import CheckpointIndex
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
+from slurm_ft.core import job_decisions
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_decisions import unwanted
 from slurm_ft.core.move_state import Method, Move
@@ -26,6 +28,7 @@ from slurm_ft.core.saves import STOP, TRAINING_HAS_ENDED, PendingSave
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.errors import RunFolderError
+from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import lookup
 from slurm_ft.util.files import read_json
@@ -33,11 +36,17 @@ from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import is_transient
 from slurm_ft.wire import protocol
 
+LEAVE = "leave"
+"""The ID of the pause with which a replica leaves."""
+
 
 class MoveCoordinator:
     """Asks the ranks to pause, and records when they have."""
 
-    def __init__(self, policy: Policy, supervisor: Supervisor, agents: AgentRegistry, catalog: CheckpointIndex) -> None:
+    def __init__(
+        self, policy: Policy, supervisor: Supervisor, agents: AgentRegistry, catalog: CheckpointIndex, clock: Clock
+    ) -> None:
+        self._clock = clock
         self._policy = policy
         self._supervisor = supervisor
         self._agents = agents
@@ -57,6 +66,8 @@ class MoveCoordinator:
         status = message.get("pause")
         if state.save and replica.id in state.awaited_snapshots:
             self._await_snapshot(agent, replica, state.save, status)
+        elif state.departure_of(replica):
+            self._pause_for_leave(agent, replica, status)
         elif move is None or (move.replica, move.attempt) != (replica.id, replica.attempt):
             if status and not status["id"].endswith(STOP):  # its move was called off, so let the ranks continue
                 self._send(agent, replica, id="", method="")
@@ -64,6 +75,18 @@ class MoveCoordinator:
             self._send(agent, replica, move.id, move.method)
         elif "step" in status:
             self._on_paused(agent, replica, move, status)
+
+    def _pause_for_leave(self, agent: AgentRecord, replica: Replica, status: protocol.PauseStatus | None) -> None:
+        """Pauses or releases the ranks, and records each change. Only the first rank of a replica pauses."""
+        if agent.index != 0:
+            return
+        wanted = LEAVE if job_decisions.should_pause(self._clock(), replica, self._supervisor.state) else ""
+        known = status["id"] if status else ""
+        if known != wanted:
+            self._send(agent, replica, wanted, Method.PEERS if wanted else "")
+        step = status.get("step") if status and known == wanted else None
+        if step != replica.paused_step:
+            self._supervisor.record(Kind.LEAVE_PAUSED, replica.id, attempt=replica.attempt, step=step)
 
     def _on_paused(self, agent: AgentRecord, replica: Replica, move: Move, status: protocol.PauseStatus) -> None:
         if move.paused_at is not None or move.method is Method.CHECKPOINT:  # `check` records the latter
@@ -107,7 +130,7 @@ class MoveCoordinator:
         known = state.moves.methods.get(replica.id)
         if known == (replica.attempt, tuple(methods)):
             return
-        if known or any(host in replica.hosts for host in unwanted(state, self._policy)):
+        if known or state.departure_of(replica) or any(host in replica.hosts for host in unwanted(state, self._policy)):
             self._supervisor.record(Kind.MOVE_PROBED, replica.id, attempt=replica.attempt, methods=methods)
 
     def check(self) -> None:

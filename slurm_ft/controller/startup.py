@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shlex
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -38,7 +39,7 @@ from slurm_ft.errors import RunFolderError
 from slurm_ft.launch import marks
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.marks import NO_MARKS, Marks
-from slurm_ft.launch.node_assignment import assign
+from slurm_ft.launch.node_assignment import assign_to_run
 from slurm_ft.node.affinity import few_cpus_warning
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_cached, last_timestamp
 from slurm_ft.run_folder.lease import LeaseHolder
@@ -163,7 +164,7 @@ class SessionStartup:
         avoided = bad_hosts | missing
         badness = {name: place for place, name in enumerate(reversed(marked.nodes), 1)}
         hosts = sorted(hosts, key=lambda name: (name in avoided, badness.get(name, 0)))  # those become the last spares
-        layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
+        layout = assign_to_run(hosts, spec)
         slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
         outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
         roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
@@ -217,6 +218,10 @@ class SessionStartup:
                 self.supervisor.note(layout)
             else:  # as under torchrun
                 self.supervisor.record(Kind.NOTE, **notes.routine(layout))
+        if absent := sum(replica.is_vacant for replica in self.supervisor.state.replicas):
+            folder = shlex.quote(str(self.paths.root))
+            size = f"{spec.replicas - absent} of {spec.replicas} replicas"
+            self.supervisor.note(f"this job has nodes for {size}; `slurm-ft join {folder}` in another job adds more")
         if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
             self.supervisor.note(warning)
         environ = {**os.environ, **spec.replica.environment}

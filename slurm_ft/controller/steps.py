@@ -11,6 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.controller.agents import AgentRegistry, shutdown_command
+from slurm_ft.controller.joined_jobs import JoinedJobs
 from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
@@ -49,7 +50,9 @@ class Steps:
         spawn: Spawn,
         exited: Exited,
         before_kill: BeforeKill,
+        jobs: JoinedJobs,
     ) -> None:
+        self._jobs = jobs
         self._paths = paths
         self._launcher = launcher
         self._agents = agents
@@ -62,10 +65,13 @@ class Steps:
 
     def launch(self, replica: Replica, step: int) -> Launched:
         """Launches a job step, or uses standby agents if they are ready. Raises LaunchError."""
-        if standby := self._standbys.take(replica, step):
+        name = ""
+        handle: StepHandle
+        if remote := self._jobs.run_step(replica, self._request(replica, step)):
+            handle = remote
+        elif standby := self._standbys.take(replica, step):
             name, handle = standby
         else:
-            name = ""
             handle = self._launcher.launch(self._request(replica, step))
         self._watch(replica.id, step, handle)
         return Launched(handle.pid, name)
@@ -78,7 +84,9 @@ class Steps:
         """Takes over a job step that an earlier controller launched."""
         request = self._request(replica, replica.step, replica.step_name)
         handle: StepHandle
-        if members := StepGroup.members(replica.step_name):
+        if remote := self._jobs.run_step(replica, request, is_adopted=True):
+            handle = remote
+        elif members := StepGroup.members(replica.step_name):
             # Each has only its own node. With all, it would kill its agent as soon as another one fails.
             steps = {
                 name: self._launcher.adopt(replace(request, hosts=(host,), custom_name=name), leader)

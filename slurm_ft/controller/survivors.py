@@ -13,6 +13,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_state import Method
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.util.aio import Spawn
 from slurm_ft.wire import protocol
@@ -51,13 +52,15 @@ def _runs_or_is_done(replica: Replica) -> bool:
     return replica.state in RANKS_RUN | {State.FINISHED, State.DONE}
 
 
-def _has_left_for_move(state: RunState, replica: int) -> bool:
-    """Returns whether the replica was stopped as planned, between two sync steps."""
+def _has_left_as_planned(state: RunState, replica: int) -> bool:
+    """Returns whether the replica was stopped between two sync steps, to move or to leave with its job."""
+    stopped = state.replicas[replica]
+    if stopped.reason_code is Reason.LEAVE and stopped.failure is None:
+        return stopped.paused_step is not None
     move = state.moves.current
     if move is None or move.replica != replica:
         return False
-    has_failed = state.replicas[replica].failure is not None
-    return move.stopped and move.method is Method.PEERS and not has_failed
+    return move.stopped and move.method is Method.PEERS and stopped.failure is None
 
 
 class SurvivorNotifier:
@@ -78,7 +81,7 @@ class SurvivorNotifier:
         members = self._training.progress.members
         for replica in failed_members(state, members):
             self._training.progress.of(replica).member = None  # so that it is announced only once
-            if _has_left_for_move(state, replica):
+            if _has_left_as_planned(state, replica):
                 continue  # it is in no collective, and an abort could hit a peer that is still finishing the last one
             self._losses[members[replica]] = _Loss(time.monotonic())
             self._spawn(self._send_aborts(replica, members[replica], list(state.running)))

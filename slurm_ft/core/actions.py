@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from slurm_ft.core import move_decisions, saves
+from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import State
 
@@ -144,6 +145,49 @@ class EndRun:
     reason_code: Reason = Reason.OTHER
 
 
+@dataclass(frozen=True)
+class PlaceReplica:
+    """Give an absent replica these spare nodes of one job, in place of all that it has."""
+
+    replica: int
+    hosts: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class VacateReplica:
+    """Take all nodes from a replica that has no job step, because their job leaves."""
+
+    replica: int
+    why: str
+
+
+@dataclass(frozen=True)
+class BeginLeave:
+    """Make a joined job leave within so many seconds. `job` is its `JoinedJob.id`."""
+
+    job: str
+    cause: LeaveCause
+    why: str
+    within: float = 0.0
+    is_signaled: bool = False
+
+
+@dataclass(frozen=True)
+class SaveForLeave:
+    """Request a checkpoint of a state that may be lost with a job."""
+
+    why: str
+    within: float
+
+
+@dataclass(frozen=True)
+class EndJob:
+    """Let a joined job end, whose replicas have left."""
+
+    job: str
+
+
+JobAction = PlaceReplica | VacateReplica | BeginLeave | SaveForLeave | EndJob
 Action = (
     LaunchStep
     | TakeSpare
@@ -161,6 +205,7 @@ Action = (
     | SaveAndStop
     | LowerQuorum
     | move_decisions.Action
+    | JobAction
 )
 Choice = tuple[Action | None, str]
 """The next action for a replica, or None if it waits, and its status message."""

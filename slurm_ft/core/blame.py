@@ -181,7 +181,8 @@ def persistent_failure(now: float, state: RunState, policy: Policy) -> str | Non
         return None  # those that fail are restarted or given up one by one
     # What a test has confirmed need not recur, and each further attempt would wait for a long timeout.
     times = 1 if failures[-1].signature == network_faults.SIGNATURE else policy.same_failures
-    why = repeated_failures.crash_loop(failures, [replica.id for replica in state.replicas], times)
+    present = [replica.id for replica in state.replicas if not replica.is_vacant]
+    why = repeated_failures.crash_loop(failures, present, times)
     if not why or _may_be_cured(now, failures[-1], state, policy):
         return None
     return why

@@ -11,6 +11,7 @@ This module starts, restarts and stops replicas, and leaves these questions to o
     lending.py              which nodes a parked replica takes, and when it lends its own
     run_end.py              when the run ends, and with which exit code
     move_decisions.py       when a healthy replica leaves a drained, slow or unwanted node
+    job_decisions.py        which replicas a joined job gets, and how they leave with it
 
 Before a run fails or ends for lack of nodes, its surviving ranks are asked to save. They get LAST_SAVE_TIMEOUT, or
 `save_within` if that is longer, plus `save_timeout` to finish a checkpoint that they have begun. Ranks cannot save
@@ -24,7 +25,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from slurm_ft.core import blame, holders, lending, missing_nodes, move_decisions, network_faults, run_end, saves
+from slurm_ft.core import (
+    blame,
+    holders,
+    job_decisions,
+    lending,
+    missing_nodes,
+    move_decisions,
+    network_faults,
+    run_end,
+    saves,
+)
 from slurm_ft.core.actions import (
     Action,
     Choice,
@@ -67,7 +78,7 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
         return _end_for_relaunch(state)
 
     # From here on, `spares` has only the nodes that may be taken. These copies of the state are never stored.
-    state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
+    state = replace(state, spares=tuple(filter(state.is_fit_spare, state.spares)))
     for_recovery = state
     if not state.spares:
         for_recovery = replace(state, spares=move_decisions.last_resort_spares(state))
@@ -80,10 +91,13 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
         take = lending.fill_parked(now, for_recovery, policy)
         if take is not None:
             return [take], {take.replica: f"spare node {take.spare} replaces {take.bad}"}
+        place = job_decisions.place(state)
+        if place is not None:
+            return [place], {place.replica: f"it takes {', '.join(place.hosts)}"}
     actions, reasons = _supervise(now, for_recovery, policy, why_end)
     move, move_reasons = move_decisions.decide(now, state, policy, stopping=bool(why_end))
-    if move:
-        actions = [move]  # the others assume the state before it, so they are left to the next call
+    if first := move or job_decisions.next_action(now, state):
+        actions = [first]  # the others assume the state before it, so they are left to the next call
     return actions, reasons | move_reasons
 
 
@@ -115,7 +129,10 @@ def is_steady(state: RunState) -> bool:
     """Returns whether no timeout is pending, so that only a new event can change the result of `decide`."""
     if state.save or state.stop or state.first_done is not None:
         return False
-    return all(replica.state in RANKS_RUN and not replica.unreachable for replica in state.replicas)
+    if any(job.departure for job in state.joined_jobs):
+        return False
+    present = (replica for replica in state.replicas if not replica.is_vacant)
+    return all(replica.state in RANKS_RUN and not replica.unreachable for replica in present)
 
 
 # --- The whole run ---------------------------------------------------------------------------------------------------
@@ -169,7 +186,7 @@ def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str | 
     launches = sum(replica.state is State.LAUNCHING for replica in state.replicas)
     is_ending = bool(why_end) or state.first_done is not None
     for replica in state.replicas:
-        needs_attention = is_ending or replica.unreachable or replica.jit.writing
+        needs_attention = is_ending or replica.unreachable or replica.jit.writing or state.departure_of(replica)
         if replica.state is State.TRAINING and not needs_attention:
             continue  # the common case, which must stay cheap for a thousand replicas
         action, reason = _choose(now, replica, state, policy, why_end)
@@ -183,7 +200,7 @@ def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str | 
         reasons[replica.id] = reason
         if action is not None:
             actions.append(action)
-            if isinstance(action, TakeSpare | DropAgent) and state.parked:
+            if isinstance(action, TakeSpare | DropAgent) and (state.parked or state.host_jobs):
                 break  # the next call sees which nodes are left to borrow
             state = _reserve_spares(state, replica, action)
     return actions, reasons
@@ -317,6 +334,9 @@ def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_e
         return DropAgent(replica.id, first_host), f"{', '.join(replica.unreachable)} is unreachable"
     if stop := _stop(now, replica, state, policy, why_end):
         return stop
+    departure = state.departure_of(replica)
+    if departure is not None and not state.training_is_finished:
+        return job_decisions.leave(now, replica, departure, state, policy)
     return _advance(now, replica, state, policy)
 
 
@@ -552,7 +572,10 @@ def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) 
     This applies unless `lending.fill_parked` has a node for a replica.
     """
     if not missing_nodes.may_park(now, replica, state, policy):
-        return _give_up(replica, state, policy, f"{replica.why}; the missing node did not return")
+        outcome = "no job has joined" if replica.is_vacant else "the missing node did not return"
+        return _give_up(replica, state, policy, f"{replica.why}; {outcome}")
+    if replica.is_vacant:
+        return None, f"{replica.why}; it waits for a job to join"
 
     shortage = "too few spare nodes are left" if state.spares else "no spare node is left"
     lack = f"{shortage}, and {missing_nodes.describe_wait(replica, state)}"

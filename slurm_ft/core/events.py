@@ -66,6 +66,13 @@ class Kind(StrEnum):
     MOVE_STARTED = "move_started"
     MOVE_PAUSED = "move_paused"
     MOVE_ENDED = "move_ended"
+    JOB_JOINED = "job_joined"  # another job has given its nodes to the run
+    JOB_REFUSED = "job_refused"
+    JOB_LEAVING = "job_leaving"
+    JOB_LEFT = "job_left"
+    LEAVE_PAUSED = "leave_paused"  # a replica whose job leaves has paused after a commit
+    REPLICA_VACATED = "replica_vacated"  # it has given its nodes up
+    REPLICA_PLACED = "replica_placed"  # it has all its nodes from one job
 
     HEAD_STARTED = "head_started"
     RUN_STARTED = "run_started"

@@ -4,7 +4,8 @@ A loan is an exchange: the lender gets the node that the borrower lacked, and wa
 in one replica, and a replica only ever misses nodes that have failed. Nothing is handed back. Nodes move only to
 complete a replica, which then lends none, so they cannot move back and forth.
 
-Real spares come first. Drained and bad nodes are not lent, nor are the nodes of a replica that was given up.
+Nodes stay within their job. Real spares come first. Drained and bad nodes are not lent, nor are the nodes of a replica
+that was given up.
 
 An incomplete replica may hold the only copy of a state. In a torchft run, no replica then borrows until Slurm removes a
 missing node or `outage_timeout` has passed, and the replica that got furthest is completed. A replica that trains its
@@ -23,7 +24,7 @@ from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState
 
 def fill_parked(now: float, state: RunState, policy: Policy) -> TakeSpare | None:
     """Returns the next node that a parked replica takes, if any."""
-    parked = state.parked
+    parked = [replica for replica in state.parked if replica.hosts and not state.departure_of(replica)]
     for replica in parked:
         # A node that has returned is a spare. It takes its own place first, or two replicas might list it.
         for host in replica.suspects:
@@ -43,6 +44,7 @@ def fill_parked(now: float, state: RunState, policy: Policy) -> TakeSpare | None
 
 def with_loans(now: float, borrower: Replica, state: RunState, policy: Policy) -> RunState:
     """Returns a copy of the state whose spares end with the nodes that the replica may borrow, if they complete it."""
+    state = state.with_spares_for(borrower)
     run_lacks_nodes = state.lost or state.removed or state.unhealthy or state.moves.withheld
     if len(borrower.hosts) == 1 or not run_lacks_nodes:
         return state  # no replica has a node to lend. This must stay cheap when a thousand fail at once
@@ -74,7 +76,7 @@ def next_to_replace(replica: Replica, state: RunState) -> str:
 
 def _lenders(now: float, borrower: Replica, state: RunState, policy: Policy) -> list[Replica]:
     """Returns the parked replicas that can lend without a loss of work, the least complete first."""
-    others = [each for each in state.parked if each.id != borrower.id]
+    others = [each for each in state.parked if each.id != borrower.id and state.job_of(each) is state.job_of(borrower)]
     others.sort(key=lambda each: len(each.suspects), reverse=True)
     if not others or _awaits_its_state(now, borrower, state, policy):
         return []

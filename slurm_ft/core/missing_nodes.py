@@ -15,6 +15,8 @@ replica with the newest state is kept nevertheless.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from slurm_ft.core import holders, known_errors, lending, link_blame, network_faults
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import ACTIVE, FINAL, RANKS_RUN, Replica, RunState, State
@@ -80,16 +82,24 @@ def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> b
 
     It may do so indefinitely while enough other replicas remain, and otherwise for `outage_timeout`.
     """
+    if replica.is_vacant:
+        return any(other.state not in FINAL and not other.is_vacant for other in state.replicas)
     if not replica.suspects:
         return False
-    if _is_awaited(now, replica, state, policy):
+    if _is_awaited(now, replica, state, policy) or _has_place_elsewhere(replica, state):
         return True
     # Parked replicas that are past their own timeout must not keep each other waiting.
-    others = [other for other in state.replicas if other.id != replica.id]
+    others = [other for other in state.replicas if other.id != replica.id and not other.is_vacant]
     others = [other for other in others if other.state is not State.PARKED or _is_awaited(now, other, state, policy)]
     run_continues = any(other.state not in FINAL for other in others)
     remaining = sum(not other.is_given_up and other.state is not State.STOPPED for other in others)
     return run_continues and remaining >= state.required_replicas(policy.min_replicas)
+
+
+def _has_place_elsewhere(replica: Replica, state: RunState) -> bool:
+    """Returns whether another job has spares for the whole replica, which it can take once it is parked."""
+    spares = Counter(state.host_jobs.get(host) for host in state.spares if not state.may_take(replica, host))
+    return any(count >= replica.size for count in spares.values())
 
 
 def _is_awaited(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
@@ -116,6 +126,7 @@ def _links_are_retried(now: float, replica: Replica, state: RunState, policy: Po
 
 def is_stranded(replica: Replica, state: RunState) -> bool:
     """Returns whether a parked replica would stay incomplete even if every node returned that still can."""
+    state = state.with_spares_for(replica)
     gone = sum(map(state.is_gone, replica.suspects))
     if not gone:
         return False

@@ -121,7 +121,9 @@ def unwanted(state: RunState, policy: Policy) -> dict[str, str]:
 
 def _free_spares(state: RunState) -> list[str]:
     """Returns the good spare nodes that no recovery is about to take."""
-    needed = sum(len(replica.missing) for replica in state.replicas if replica.state not in FINAL)
+    incomplete = [replica for replica in state.replicas if replica.missing and replica.state not in FINAL]
+    rivals = [replica for replica in incomplete if any(state.may_take(replica, host) for host in state.spares)]
+    needed = sum(len(replica.missing) for replica in rivals)
     unfit = {*state.unhealthy, *state.faulty, *state.bad_links}
     return [host for host in state.spares if host not in unfit][needed:]
 
@@ -151,7 +153,7 @@ def last_resort_spares(state: RunState) -> tuple[str, ...]:
         hosts = list(moves.withheld)
     else:
         hosts = _vacated_by_failed_move(state)
-    return tuple(host for host in hosts if host not in state.removed and host not in state.unhealthy)
+    return tuple(host for host in hosts if host not in state.removed and state.is_fit_spare(host))
 
 
 def _vacated_by_failed_move(state: RunState) -> list[str]:
@@ -174,7 +176,7 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
         return None, {}
     ending = stopping or state.training_is_finished
     if move is not None:
-        if action := _advance(now, move, state, policy, ending):
+        if action := _advance(now, move, state.with_spares_for(state.replicas[move.replica]), policy, ending):
             return action, {}
         hosts = {host: why for host, why in hosts.items() if host not in move.hosts}
 
@@ -208,7 +210,7 @@ def _start_next(
         replica = state.replicas[number]
         own = {host: why for host, why in hosts.items() if host in replica.hosts}
         is_too_late = ending or replica.state in FINAL or _is_exiting(replica)
-        plan = ENDING if is_too_late else _plan(now, replica, own, state)
+        plan = ENDING if is_too_late else _plan(now, replica, own, state.with_spares_for(replica))
         if isinstance(plan, StartMove):
             return plan, {}
         if isinstance(plan, Wait):
@@ -228,6 +230,8 @@ def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunStat
     if not due:
         first = next(iter(hosts))
         return MoveObstacle(moves.failed[first].error)
+    if state.departure_of(replica):
+        return Wait("for its job to leave")
     if moves.current:
         return Wait(f"for that of replica {moves.current.replica}")
     if replica.state not in RANKS_RUN | {State.PARKED} or replica.unreachable:
@@ -291,7 +295,11 @@ def _can_heal(replica: Replica, state: RunState) -> bool:
 
 
 def _heartbeat(state: RunState) -> float:
-    return heartbeat_interval(len(state.replicas) * len(state.replicas[0].hosts))
+    return heartbeat_interval(len(state.replicas) * state.replicas[0].size)
+
+
+def commit_report_timeout(state: RunState) -> float:
+    return COMMIT_HEARTBEATS * _heartbeat(state)
 
 
 def _trains(now: float, replica: Replica, state: RunState) -> bool:
@@ -306,7 +314,8 @@ def _is_exiting(replica: Replica) -> bool:
 
 
 def _donors(replica: Replica, state: RunState) -> list[Replica]:
-    return [peer for peer in state.replicas if peer.id != replica.id and peer.is_donor]
+    peers = (peer for peer in state.replicas if peer.id != replica.id)
+    return [peer for peer in peers if peer.is_donor and not state.departure_of(peer)]
 
 
 def _peer_is_recovering(replica: Replica, state: RunState) -> bool:
@@ -323,6 +332,8 @@ def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bo
         return _relaunch(now, move, state, ending)
     if ending or _is_exiting(replica):
         return replace(end, obstacle=ENDING)
+    if departure := state.departure_of(replica):
+        return replace(end, obstacle=MoveObstacle(departure.why), retry=True)
     same_ranks_run = replica.attempt == move.attempt and replica.state in RANKS_RUN
     if not same_ranks_run or replica.unreachable:
         return _retry_once(end, state, f"replica {replica.id} failed during the move")
@@ -376,7 +387,7 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
     committed = [peer.committed is not None and peer.committed >= (move.step or 0) for peer in donors]
     if all(committed):
         return stop
-    if now - move.paused_at < COMMIT_HEARTBEATS * _heartbeat(state):
+    if now - move.paused_at < commit_report_timeout(state):
         return None
     if any(committed):
         return stop

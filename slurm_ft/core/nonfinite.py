@@ -103,7 +103,7 @@ def _recent_times(entry: NonFinite, now: float) -> list[float]:
 
 def _highest_count(replica: Replica, times: Mapping[str, list[float]]) -> int:
     """Returns the number of non-finite gradients on the replica's worst node."""
-    return max(len(times.get(host, ())) for host in replica.hosts)
+    return max((len(times.get(host, ())) for host in replica.hosts), default=0)
 
 
 def _only_affected_node(replica: Replica, count: int, times: Mapping[str, list[float]]) -> str | None:

@@ -17,6 +17,7 @@ class Reason(StrEnum):
     NODES_LOST = "nodes_lost"  # nodes are down or faulty and no spare is left, so another job must go on
     PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
     MOVE = "move"  # the replica moves to spare nodes as planned
+    LEAVE = "leave"  # the replica's job leaves the run
     RELAUNCH = "relaunch"  # the run starts again with another layout
     UNPROTECTED = "unprotected"  # --require-protection, and a restart would start over
     REFUSED = "refused"  # a rank has found that it would not continue the same training

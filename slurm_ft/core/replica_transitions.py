@@ -119,6 +119,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         earlier_error=replica.script_error,
         loaded=None,
         awaits_keepers=False,
+        paused_step=None,
         phases={},
     )
 
@@ -362,9 +363,12 @@ def _step_ending(replica: Replica, event: Event) -> Replica:
     reason = get_reason(event.data)
     if reason is Reason.MOVE:  # without a failure, the next launch is no restart
         replica = replace(replica, failure=None, outage=None, phases={})
+    elif reason is Reason.LEAVE:
+        has_failed = replica.state in (State.BROKEN, State.CLEARING, State.LOST)
+        replica = replace(replica, failure=replica.failure if has_failed else None, outage=None, phases={})
     elif replica.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
         replica = _with_failure(replica, Failure(t=event.t, what=why, attempt=replica.attempt, category="slow host"))
-    if replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
+    elif replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
         replica = _with_failure(replica, Failure(t=event.t, what=why, launch=True, category="no start"))
     has_job_step = replica.pid is not None  # otherwise no STEP_EXITED will follow
     next_state = State.ENDING if has_job_step else then

@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from slurm_ft.core import blame, holders, missing_nodes, network_faults, results
+from slurm_ft.core import blame, holders, job_decisions, missing_nodes, network_faults, results
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import Policy
@@ -37,7 +37,7 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str | None:
 
 def _why_too_few_are_left(state: RunState, policy: Policy) -> str | None:
     total = len(state.replicas)
-    left = sum(not replica.is_given_up for replica in state.replicas)
+    left = sum(not replica.is_given_up for replica in state.replicas) - job_decisions.without_nodes(state)
     if left == total or left >= state.required_replicas(policy.min_replicas):
         return None
     if refusal := _final_refusal(state):
@@ -151,7 +151,7 @@ def _may_repeat_last_step(replica: Replica, state: RunState) -> bool:
 
 def _why_overdue(ago: float, replica: Replica, state: RunState, policy: Policy) -> str | None:
     """Returns why to stop a replica that has not caught up `ago` seconds after its last peer left, or None to wait."""
-    message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
+    message_delay = heartbeat_interval(len(state.replicas) * replica.size)
     is_still_healing = replica.attempt > 1 and not _is_near_end(replica, state)
     if is_still_healing:
         report_is_overdue = ago > 1.0 + message_delay
@@ -212,6 +212,8 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         return EndRun(EXIT_PERMANENT, _describe_unreachable_minimum(state))
     persistent = blame.persistent_failure(now, state, policy)
     decisive = state.failures[-1].replica if persistent else _given_up_last(state)
+    if not persistent and (why := job_decisions.why_too_few_stay(state, policy)):
+        return EndRun(EXIT_TRY_AGAIN, why, Reason.NODES_LOST)
     if lost := _nodes_to_blame(state, policy, decisive):
         return EndRun(EXIT_TRY_AGAIN, f"{_names(lost)} failed, and no spare node is left", Reason.NODES_LOST)
     if decisive is not None and network_faults.other_nodes_may_help(state.replicas[decisive], state):
@@ -225,7 +227,7 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
 
 def _verdict_on_given_up(state: RunState) -> EndRun:
     """Judges a run that has failed without a known cause by the replicas that were given up."""
-    failed = [replica for replica in state.replicas if replica.is_given_up]
+    failed = [replica for replica in state.replicas if replica.is_given_up and not replica.is_vacant]
     if not failed:
         reasons = [replica.why for replica in state.replicas if replica.why]
         return EndRun(EXIT_FAILED, reasons[0] if reasons else "not all replicas finished")
@@ -254,7 +256,8 @@ def _nodes_to_blame(state: RunState, policy: Policy, decisive: int | None) -> li
         if hosts := missing_nodes.lacking(replica, state):
             lacking[replica.id] = hosts
     # Survivors that wait for a quorum may fail in any way, which says nothing about the program.
-    leaves_too_few = len(state.replicas) - len(lacking) < state.required_replicas(policy.min_replicas)
+    present = sum(not replica.is_vacant for replica in state.replicas)
+    leaves_too_few = present - len(lacking) < state.required_replicas(policy.min_replicas)
     if not leaves_too_few and decisive not in lacking:
         return []
     return [host for hosts in lacking.values() for host in hosts]

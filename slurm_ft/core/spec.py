@@ -562,6 +562,17 @@ class RunSpec:
         """The number of nodes that the run needs, including spare nodes."""
         return self.replicas * self.replica.hosts + self.spares
 
+    def replicas_on(self, nodes: int) -> int:
+        """Counts the replicas that fit into a job. The others are absent until further jobs join.
+
+        Args:
+            nodes: The number of nodes of the job.
+
+        Returns:
+            At most `replicas`. Spare nodes come after the last replica.
+        """
+        return min(self.replicas, nodes // self.replica.hosts)
+
     def with_replicas(self, replicas: int) -> RunSpec:
         """Divides the same nodes among another number of replicas.
 

@@ -12,6 +12,7 @@ from typing import Any
 from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.events import Event, fast_replace
 from slurm_ft.core.jit import JitStatus
+from slurm_ft.core.job_state import Departure, JoinedJob
 from slurm_ft.core.move_state import Moves
 from slurm_ft.core.phases import CHECKPOINT, EVAL
 from slurm_ft.core.reasons import Reason
@@ -23,7 +24,7 @@ class State(StrEnum):
     """The state of a replica. replica_transitions.py defines the transitions."""
 
     PENDING = "PENDING"  # no job step; one is launched after any backoff
-    PARKED = "PARKED"  # waits for a missing node because no spare is left
+    PARKED = "PARKED"  # waits for a missing node because no spare is left, or is vacant
     LAUNCHING = "LAUNCHING"  # the job step is launched, but not all agents have connected
     READY = "READY"  # all agents wait for the command to start the ranks
     RUNNING = "RUNNING"  # the ranks are running but have not made progress yet
@@ -219,6 +220,8 @@ class Replica:
         has_health_check: Whether its agents run a health check before each restart.
         last_quorum: The ID of the quorum in which it made the commit `committed`, if known.
         parent_quorum: The same for the sync step before that, if this attempt has committed it.
+        vacant_nodes: How many nodes it needs, if it has none.
+        paused_step: The sync step after which this attempt has paused at `paused_at`, because its job leaves.
     """
 
     id: int
@@ -275,10 +278,23 @@ class Replica:
     has_health_check: bool = False
     last_quorum: int | None = None
     parent_quorum: int | None = None
+    vacant_nodes: int = 0
+    paused_step: int | None = None
+    paused_at: float = 0.0
+
+    @property
+    def size(self) -> int:
+        """The number of nodes that it needs."""
+        return len(self.hosts) or self.vacant_nodes
+
+    @property
+    def is_vacant(self) -> bool:
+        """Whether it has no nodes at all, and waits for a job to join."""
+        return not self.hosts
 
     @property
     def ranks(self) -> int:
-        return len(self.hosts) * self.ranks_per_host
+        return self.size * self.ranks_per_host
 
     @property
     def sync_steps(self) -> int:
@@ -523,6 +539,8 @@ class RunState:
         min_replica_size: The fewest replicas with which the script's Manager commits.
         uses_steps: The script loops over `optimizer.steps`, and so may have no code that saves its model.
         returns_results: A replica has returned from the training of a mesh, whose client gets its result.
+        jobs: The jobs that have joined in this session, including those that have left, by `JoinedJob.id`.
+        host_jobs: Maps each node of a joined job to that ID.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -575,6 +593,8 @@ class RunState:
     returns_results: bool = False
     uses_steps: bool = False
     last_departure: float = 0.0
+    jobs: Mapping[str, JoinedJob] = field(default_factory=dict)
+    host_jobs: Mapping[str, str] = field(default_factory=dict)
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""
@@ -658,6 +678,40 @@ class RunState:
     def parked(self) -> list[Replica]:
         """The replicas that wait for a missing node."""
         return [replica for replica in self.replicas if replica.state is State.PARKED]
+
+    @property
+    def joined_jobs(self) -> list[JoinedJob]:
+        """The jobs that have joined and not left yet."""
+        return [job for job in self.jobs.values() if job.left is None]
+
+    def job_on(self, host: str) -> JoinedJob | None:
+        """Returns the joined job that has this node, or None for a node of the head's job."""
+        return self.jobs[self.host_jobs[host]] if host in self.host_jobs else None
+
+    def job_of(self, replica: Replica) -> JoinedJob | None:
+        """Returns the joined job in which the replica lies, or None if it is vacant or in the head's job."""
+        return self.job_on(replica.hosts[0]) if self.host_jobs and replica.hosts else None
+
+    def departure_of(self, replica: Replica) -> Departure | None:
+        """Returns the departure of the replica's job, if that is leaving."""
+        job = self.job_of(replica)
+        return job.departure if job else None
+
+    def is_fit_spare(self, host: str) -> bool:
+        """Returns whether an idle node may be taken now: it has passed its health check, and its job stays."""
+        job = self.job_on(host)
+        is_leaving = job is not None and job.departure is not None
+        return host not in self.unhealthy and not is_leaving
+
+    def may_take(self, replica: Replica, host: str) -> bool:
+        """Returns whether the node may replace one of the replica's, which must all lie in one job."""
+        return replica.size == 1 or self.job_on(host) is self.job_of(replica)
+
+    def with_spares_for(self, replica: Replica) -> RunState:
+        """Returns a copy that has only the spares which the replica may take."""
+        if not self.host_jobs:
+            return self
+        return replace(self, spares=tuple(host for host in self.spares if self.may_take(replica, host)))
 
     def is_gone(self, host: str) -> bool:
         """Returns whether it is pointless to wait for a node: Slurm has removed it, or it was replaced as bad."""

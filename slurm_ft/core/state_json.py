@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from slurm_ft.core import divergence, nonfinite, progress_text
+from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState
 
@@ -22,6 +23,7 @@ def state_json(
         "t": now,
         **{name: facts.get(name) for name in FACTS},
         "spares": list(state.spares),
+        "joined_jobs": [_job(job) for job in state.joined_jobs],
         "lost_hosts": {host: {"t": lost.t, "why": lost.why} for host, lost in state.lost.items()},
         "unfit": dict(state.unhealthy),
         "ended": state.ended,
@@ -33,6 +35,16 @@ def state_json(
             _row(replica, training, progress_text.reason(training, state, replica, reasons.get(replica.id, "")))
             for replica in state.replicas
         ],
+    }
+
+
+def _job(job: JoinedJob) -> dict[str, Any]:
+    return {
+        "job_id": job.slurm_id,
+        "hosts": list(job.hosts),
+        "since": job.since,
+        "ends": job.ends,
+        "leaving": job.departure.why if job.departure else None,
     }
 
 

@@ -18,6 +18,7 @@ from functools import reduce
 from slurm_ft.core import (
     failure_history,
     host_transitions,
+    job_transitions,
     move_transitions,
     network_faults,
     nonfinite,
@@ -44,6 +45,7 @@ from slurm_ft.core.state import RANKS_RUN, Divergence, FinalModel, Replica, RunS
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_SIGTERM = 143
+NO_NODES_AT_START = "the run's first job has no nodes for it"
 
 
 def fold(events: Iterable[Event]) -> RunState:
@@ -77,6 +79,9 @@ def _run_started(_: RunState, event: Event) -> RunState:
         Replica(
             id=number,
             hosts=tuple(hosts),
+            vacant_nodes=0 if hosts else len(data["replicas"][0]),
+            state=State.PENDING if hosts else State.PARKED,
+            why="" if hosts else NO_NODES_AT_START,
             ranks_per_host=ranks_per_host,
             since=event.t,
             attempt=int(attempts.get(str(number), 0)),
@@ -187,6 +192,10 @@ def _jit(state: RunState, event: Event) -> RunState:
     return state.with_replica(replace(replica, jit=replica.jit.observe(event)))
 
 
+def _save_requested(state: RunState, event: Event) -> RunState:
+    return replace(job_transitions.save_requested(state), save=saves.requested(event))
+
+
 def _save_response(state: RunState, event: Event) -> RunState:
     if state.save is None:
         return state
@@ -268,7 +277,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.LAYOUT: _layout,
     Kind.WEIGHTS: _weights,
     Kind.NONFINITE: nonfinite.observe,
-    Kind.SAVE_REQUESTED: lambda state, event: replace(state, save=saves.requested(event)),
+    Kind.SAVE_REQUESTED: _save_requested,
     Kind.SAVE_ASKED: _save_response,
     Kind.SAVED: _save_response,
     Kind.SAVE_PAUSED: _save_response,
@@ -281,6 +290,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.STATE_GIVEN_UP: resumes.given_up,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     **host_transitions.HANDLERS,
+    **job_transitions.HANDLERS,
     **move_transitions.HANDLERS,
 }
 
@@ -317,6 +327,8 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
             return state.with_replica(ranks_taken_over(replica, event))
         case Kind.RANK_DONE | Kind.RANK_FAILED | Kind.AGENT_LOST if replica.only_serves:
             return state.with_replica(stopped_serving(replica, event))
+        case Kind.RANK_DONE if _has_sigterm_of_its_job(state, replica):  # the training goes on without it
+            return state.with_replica(replace(replica, done_ranks=replica.done_ranks | {int(data["rank"])}))
 
     if event.kind is Kind.AGENT_JOINED:  # an agent connects only after its node has passed the health check
         state = host_transitions.health_checked(state, event)
@@ -329,6 +341,14 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     if revised is None:
         return state
     return failure_history.revise(state, before, revised, event)
+
+
+def _has_sigterm_of_its_job(state: RunState, replica: Replica) -> bool:
+    """Returns whether the replica's ranks may exit with code 0 only because Slurm ends their joined job."""
+    departure = state.departure_of(replica)
+    if departure is None or state.stop or state.training_is_finished:
+        return False
+    return departure.is_signaled
 
 
 def _transition(state: RunState, before: Replica, event: Event) -> RunState:

@@ -13,7 +13,7 @@ import signal
 import time
 from functools import partial
 
-from slurm_ft import env
+from slurm_ft import __version__, env
 from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.core.reasons import Reason
@@ -103,7 +103,7 @@ def supervise_run(
 
 
 def _check_node_count(spec: RunSpec, location: HeadLocation) -> None:
-    if len(location.hosts) < spec.hosts:
+    if len(location.hosts) < spec.hosts and spec.replicas_on(len(location.hosts)) < spec.policy.min_replicas:
         raise UsageError(
             f"the run needs {spec.hosts} nodes ({spec.replicas} replicas of {spec.replica.hosts}, "
             f"{spec.spares} spares) and the allocation has {len(location.hosts)}",
@@ -114,16 +114,13 @@ def _check_node_count(spec: RunSpec, location: HeadLocation) -> None:
 def _new_session(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Session:
     copy = staging_dir(paths.root, spec.stage, os.environ)
     session_id = os.environ[env.MESH_ID] if is_mesh_worker(spec.replica.command) else secrets.token_hex(8)
-    return Session(session_id, location.job_id, location.hosts, copy=copy)
+    return Session(session_id, location.job_id, location.hosts, copy=copy, version=__version__, directory=os.getcwd())
 
 
 def _prepare_job(paths: RunPaths, spec: RunSpec, location: HeadLocation, session: Session) -> None:
     """Creates the files and variables that the controller and the job steps need, and checks the container."""
     retry(session.write, paths)
-    if session.signals_all:
-        os.environ[env.SIGNALS_ALL] = "1"  # all job steps inherit it
-    if session.lacks_mpi:
-        os.environ[env.SRUN_MPI] = "1"
+    export_session(session)
     if backend_of(spec.cluster).can_requeue:  # the previous job of a chain may have been killed
         dependents.pass_on(links(paths), location.job_id, SlurmClient())
     create_jit_directory(paths, spec)
@@ -131,6 +128,14 @@ def _prepare_job(paths: RunPaths, spec: RunSpec, location: HeadLocation, session
         from slurm_ft.agent.containers.probe import check_container  # most runs use no container
 
         check_container(spec, paths, location.host)
+
+
+def export_session(session: Session) -> None:
+    """Sets the variables that describe the job to its job steps, which inherit them."""
+    if session.signals_all:
+        os.environ[env.SIGNALS_ALL] = "1"
+    if session.lacks_mpi:
+        os.environ[env.SRUN_MPI] = "1"
 
 
 def _arrange_next_job(paths: RunPaths, spec: RunSpec, session: Session, code: int, requeues: bool) -> None:

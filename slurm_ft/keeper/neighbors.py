@@ -42,12 +42,15 @@ def switch_of(environ: Mapping[str, str]) -> str:
 def host_groups(state: Mapping[str, Any]) -> list[list[str]]:
     """Returns the nodes of each replica, then one group per spare, from the contents of `state.json`.
 
-    The nodes of a run's only replica copy to each other. A spare would have to hold the state of all of them.
+    The nodes of a run's only replica copy to each other. A spare would have to hold the state of all of them. Joined
+    jobs have no keepers.
     """
     replicas = [[str(host) for host in replica["hosts"]] for replica in state.get("replicas", ())]
     if len(replicas) == 1 and len(replicas[0]) > 1:
         return replicas
-    return replicas + [[str(host)] for host in state.get("spares", ())]
+    groups = replicas + [[str(host)] for host in state.get("spares", ())]
+    joined = {host for job in state.get("joined_jobs", ()) for host in job["hosts"]}
+    return [group for group in groups if group and joined.isdisjoint(group)]
 
 
 def candidates(host: str, groups: Sequence[Sequence[str]]) -> list[str]:

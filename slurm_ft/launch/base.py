@@ -77,6 +77,8 @@ class Session:
         holds_cores: Whether an idle job step holds the job's cores (slurm/all_gpus.py).
         signals_all: Whether a preemption would signal the ranks too. Only the first head reads it.
         lacks_mpi: Whether the user's srun would have given the ranks an MPI world. Only the first head reads it.
+        version: The head's version of slurm-ft, or '' before 0.7.0.
+        directory: The head's working directory.
     """
 
     id: str
@@ -90,6 +92,8 @@ class Session:
     holds_cores: bool = False
     signals_all: bool = False
     lacks_mpi: bool = False
+    version: str = ""
+    directory: str = ""
 
     @property
     def allocation(self) -> JobAllocation:
@@ -97,18 +101,25 @@ class Session:
             self.job_id, self.cpus_per_host, self.gpus_per_host, task=self.task, rate_limit=self.rate_limit
         )
 
-    def write(self, paths: RunPaths) -> None:
-        write_json(paths.session, dataclasses.asdict(self))
+    def write(self, paths: RunPaths, joined_job: str = "") -> None:
+        file = _session_file(paths, joined_job)
+        file.parent.mkdir(exist_ok=True)
+        write_json(file, dataclasses.asdict(self))
 
     @staticmethod
-    def read(paths: RunPaths) -> Session:
-        """Reads `session.json`. Raises RunFolderError if it is missing or damaged."""
-        value = read_json(paths.session)
+    def read(paths: RunPaths, joined_job: str = "") -> Session:
+        """Reads `session.json`, or the file of a joined job. Raises RunFolderError if it is missing or damaged."""
+        file = _session_file(paths, joined_job)
+        value = read_json(file)
         try:
             rate_limit = RateLimit(*value["rate_limit"]) if value.get("rate_limit") else None
             return Session(**{**value, "hosts": tuple(value["hosts"]), "rate_limit": rate_limit})
         except (KeyError, TypeError) as error:
-            raise RunFolderError(f"`{paths.session}` cannot be read: {error}", "the file is damaged") from None
+            raise RunFolderError(f"`{file}` cannot be read: {error}", "the file is damaged") from None
+
+
+def _session_file(paths: RunPaths, joined_job: str) -> Path:
+    return paths.joined_session(joined_job) if joined_job else paths.session
 
 
 class Launchable(Protocol):

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SpecError
 from slurm_ft.slurm.hostlist import compress
 
@@ -15,6 +16,15 @@ class NodeAssignment(NamedTuple):
 
     replicas: tuple[tuple[str, ...], ...]
     spares: tuple[str, ...]
+
+
+def assign_to_run(hosts: Sequence[str], spec: RunSpec) -> NodeAssignment:
+    """Like `assign`, but a job that is too small for all replicas leaves the last ones without nodes."""
+    fitting = spec.replicas_on(len(hosts))
+    absent = spec.replicas - fitting
+    spares = 0 if absent else spec.spares
+    layout = assign(hosts, fitting, spec.replica.hosts, spares, spec.replica.ranks_per_host)
+    return layout._replace(replicas=layout.replicas + ((),) * absent)
 
 
 def assign(

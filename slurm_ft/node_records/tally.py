@@ -172,7 +172,7 @@ class Job:
                 yield node, Cause.HEALTH_CHECK
             case Kind.HOST_FIT:
                 self.unavailable.pop(node, None)
-            case Kind.HOST_SLOW if node != self.state.replicas[0].hosts[0]:  # rank 0 often has extra work
+            case Kind.HOST_SLOW if node not in self.state.replicas[0].hosts[:1]:  # rank 0 often has extra work
                 yield node, Cause.STRAGGLER
             case Kind.HOST_REMOVED:
                 yield node, Cause.NODE_LOST

@@ -13,6 +13,7 @@ job_log.json, job_log.writer    how far the job log is written, and by which hea
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
+jobs/<x>.json               like session.json, for a joined job
 keepers/<host>.json         the address of each node's keeper
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
 copies/<name>.json          which node's keeper holds the copy of a named state
@@ -118,6 +119,13 @@ class RunPaths:
 
     def replace_request(self, id: str) -> Path:
         return self.control / f"{id}.replace"
+
+    def leave_request(self, job: str) -> Path:
+        """Returns the file that makes a joined job leave. `job` is its `JoinedJob.id`."""
+        return self.control / f"{job}.leave"
+
+    def joined_session(self, job: str) -> Path:
+        return self.root / "jobs" / f"{job}.json"
 
     def spare_log(self, number: str) -> Path:
         return self.root / "spares" / f"{number}.log"

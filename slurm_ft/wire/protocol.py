@@ -15,6 +15,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from slurm_ft.core.hang_verdict import RankRecords
 from slurm_ft.wire import rank_packets
+from slurm_ft.wire.job_messages import JobOrders, JobReport
 
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
@@ -486,7 +487,7 @@ class Disconnected(_Message):
 
 AgentMessage = (
     Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | SyncFailed | Pong
-    | FinalSave | Superseded
+    | FinalSave | Superseded | JobReport
 )  # fmt: skip
 
 
@@ -737,6 +738,7 @@ Command = (
     | WriteJit
     | WriteJitEarly
     | Pause
+    | JobOrders
 )
 
 

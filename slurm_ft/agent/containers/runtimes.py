@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from slurm_ft import env
 from slurm_ft.agent.containers.binds import DEVICES, Bind, check_sources, collect_binds
 from slurm_ft.agent.containers.environ import HOST_ONLY
 from slurm_ft.core.spec import RunSpec
@@ -187,7 +188,7 @@ def _job_step_container(
     """
     if not backend_of(spec.cluster).uses_slurm:
         raise UsageError("the pyxis and oci container runtimes need a Slurm job")
-    allocation = allocation_of(spec, Session.read(paths))
+    allocation = allocation_of(spec, Session.read(paths, os.environ.get(env.JOINED_JOB, "")))
     cpus = allocation.cpus_per_host
     options = (*options, *spec.host.container_args)
     argv = srun_argv(

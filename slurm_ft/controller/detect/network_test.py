@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field
 
+from slurm_ft.controller.joined_jobs import allocation_on
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import network_faults
 from slurm_ft.core.events import Kind
@@ -36,7 +37,7 @@ class NetworkTests:
         for replica in self.supervisor.state.replicas:
             if self.allocation and self._is_due(replica) and replica.id not in self._running:
                 self._running.add(replica.id)
-                self.spawn(self._run(replica, self.allocation))
+                self.spawn(self._run(replica, allocation_on(replica.hosts[0], self.allocation, self.supervisor.state)))
 
     def _is_due(self, replica: Replica) -> bool:
         return replica.state in network_faults.IDLE and network_faults.needs_test(replica, self.supervisor.state)
@@ -45,7 +46,7 @@ class NetworkTests:
         from slurm_ft.health import isolation, pairs
 
         # Only a third node can tell two apart. Those of other replicas have no GPU memory to spare.
-        spare = self.supervisor.state.good_spare
+        spare = self.supervisor.state.with_spares_for(replica).good_spare
         helpers = [spare] if spare and len(replica.hosts) == 2 else []
         environ = step_environment({**os.environ, **self.spec.replica.environment}, "")
         tester = pairs.PairTester(allocation, environ, PAIR_TIMEOUT)

@@ -97,7 +97,7 @@ class Keepers:
             for host in replica.hosts
             if host not in replica.suspects and host not in replica.unreachable
         ]
-        return [host for host in (*hosts, *state.spares) if host not in state.removed]
+        return [host for host in (*hosts, *state.spares) if host not in state.removed and host not in state.host_jobs]
 
     def _request(self, hosts: list[str], start: int) -> KeeperStepRequest:
         return KeeperStepRequest(self._paths, tuple(hosts), start, self._spec.policy.orphan_timeout, self.copies)

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 
 from slurm_ft import env
+from slurm_ft.controller.joined_jobs import allocation_on
 from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.link_blame import retry_delay
@@ -56,7 +57,8 @@ class SpareWatch:
             return
         while True:
             for host in self._state().spares:
-                await self.check(host)
+                if self._state().job_on(host) is None:  # the check would have the environment of the head's job
+                    await self.check(host)
             await asyncio.sleep(self._spec.spare_check)
 
     async def check(self, host: str) -> None:
@@ -115,7 +117,7 @@ class ReturnWatch:
             }
             if not lost:
                 continue
-            is_urgent = any(replica.state is State.PARKED for replica in state.replicas)
+            is_urgent = bool(state.parked)
             hosts = due(lost, self._probes, self._clock(), URGENT_MAX_BACKOFF if is_urgent else MAX_BACKOFF)
             hosts.sort(key=self._last_probed)  # so that every node gets its turn
             await asyncio.gather(*map(self._probe_host, hosts[:MAX_CONCURRENT_PROBES]))
@@ -133,15 +135,25 @@ class ReturnWatch:
                 pause = POLL_INTERVAL  # failed launches use up a new run's budget within seconds
                 continue
             pause = min(max(1.5 * pause, FIRST_PROBE_DELAY / 2), 3 * URGENT_MAX_BACKOFF)
-            job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.slurm_id)
             state = self._state()
-            if isinstance(job, JobView) and job.nodelist and not state.stop:
-                known = {*state.spares, *state.lost, *(host for replica in state.replicas for host in replica.hosts)}
-                for host in sorted(known - state.removed - set(expand(job.nodelist))):
-                    self._record(Kind.HOST_REMOVED, host=host)
+            lacking = (replica for replica in state.replicas if _lacks_host(replica, state))
+            jobs = {allocation_on(replica.hosts[0], self._allocation, state).slurm_id for replica in lacking}
+            for job_id in sorted(jobs):
+                await self._record_removed(self._allocation, job_id)
+
+    async def _record_removed(self, own: JobAllocation, job_id: str) -> None:
+        job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, job_id)
+        state = self._state()
+        if not isinstance(job, JobView) or not job.nodelist or state.stop:
+            return
+        known = {*state.spares, *state.lost, *(host for replica in state.replicas for host in replica.hosts)}
+        for host in sorted(known - state.removed - set(expand(job.nodelist))):
+            if allocation_on(host, own, state).slurm_id == job_id:
+                self._record(Kind.HOST_REMOVED, host=host)
 
     async def _probe_host(self, host: str) -> None:
-        argv = probe_argv(self._allocation, host)
+        allocation = self._allocation and allocation_on(host, self._allocation, self._state())
+        argv = probe_argv(allocation, host)
         environ = step_environment(os.environ, "")
         error = await check_host(argv, environ, PROBE_SECONDS)
         if error:

@@ -84,6 +84,7 @@ class Standbys:
         hosts = list(state.spares)
         if self._mode == "all":
             hosts += [host for replica in state.replicas for host in replica.hosts]
+        hosts = [host for host in hosts if host not in state.host_jobs]
         return next((host for host in hosts if host not in self._steps and self._starts[host] < MAX_LAUNCHES), "")
 
     def _launch(self, host: str) -> None:

@@ -1,0 +1,54 @@
+"""The `slurm-ft join` command."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from functools import partial
+
+import click
+
+from slurm_ft import env
+from slurm_ft.cli import common
+from slurm_ft.errors import RunFolderError
+from slurm_ft.join import stay
+from slurm_ft.observe import runs
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.submit.batch_step import is_secondary_task
+from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
+
+
+@common.command("join", examples=("exec slurm-ft join runs/llama    # in an sbatch script", "slurm-ft join 4711"))
+@common.run_argument
+@click.option("--nodes", type=click.IntRange(1), metavar="N", help="Nodes for a local run.  [default: one replica's]")
+@click.option("--no-requeue", is_flag=True, help="Do not requeue this job after its time limit or a preemption.")
+def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeue: bool) -> None:
+    """Give the nodes of this job to a running training, for its absent replicas.
+
+    Call it in an sbatch script or under salloc, with the run's Python environment. The replicas run the run's own
+    command, heal from their peers, and leave after a commit when this job has to end. The job ends when the run does,
+    or has no use for it.
+    """
+    if not run:
+        raise click.UsageError("name the run to join")
+    if "SLURM_JOB_ID" in os.environ and env.LINES not in os.environ:
+        os.environ.update(submit_variables(fetch_job_script(os.environ)))
+    for name, value in common.current_settings().variables().items():
+        os.environ.setdefault(name, value)
+    if is_secondary_task(os.environ):
+        raise click.UsageError("call `slurm-ft join` once, without srun in front")
+    missing = list[RunFolderError]()
+    stay.join(stay.JoinRequest(partial(_find, run, runs_folder, missing), nodes, not no_requeue))
+    if missing:
+        raise missing[0]
+
+
+def _find(run: str, runs_folder: str, missing: list[RunFolderError]) -> RunPaths | None:
+    """Returns the run, or None while it may yet be created. `missing` then has the error."""
+    missing.clear()
+    with contextlib.suppress(OSError):
+        try:
+            return runs.find(run, runs_folder)
+        except RunFolderError as error:
+            missing.append(error)
+    return None

@@ -1,0 +1,218 @@
+"""Decides which jobs may join a run, which replicas they get, and how those leave (job_state.py), as pure functions.
+
+A replica that has committed leaves like one that moves (move_decisions.py): it pauses after a commit, and is stopped
+once a peer in a job that stays has reported the same commit. Without such a peer it trains on, after one checkpoint.
+When its time is up, it is stopped wherever it is. Neither way counts as a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from slurm_ft.core.actions import (
+    BeginLeave,
+    Choice,
+    EndJob,
+    EndStep,
+    PlaceReplica,
+    SaveForLeave,
+    VacateReplica,
+)
+from slurm_ft.core.job_state import Departure, JoinedJob, LeaveCause
+from slurm_ft.core.move_decisions import commit_report_timeout
+from slurm_ft.core.move_state import Method
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import ACTIVE, FINAL, RANKS_RUN, Replica, RunState, State
+
+IDLE_LIMIT = 60.0
+"""Seconds for which a job stays without an active replica."""
+SEPARATE_MODELS = "the replicas of this run do not use torchft, so each trains its own model"
+
+
+class Refusal(NamedTuple):
+    """Why a job cannot join, and what the user can do about it."""
+
+    error: str
+    hint: str
+
+
+# --- Joining ---------------------------------------------------------------------------------------------------------
+
+
+def usable_nodes(hosts: Collection[str], state: RunState) -> list[str]:
+    """Returns those nodes of a job that no other job of the run has."""
+    taken = {*state.spares, *state.moves.withheld}
+    for replica in state.replicas:
+        has_no_step = replica.state in (State.PARKED, State.FAILED)
+        given_up = {*replica.missing, *state.removed} if has_no_step else set()
+        taken.update(host for host in replica.hosts if host not in given_up)
+    return [host for host in hosts if host not in taken]
+
+
+def why_refuse(hosts: Collection[str], state: RunState) -> Refusal | None:
+    """Returns why a job with these nodes cannot join, as far as the state of the run shows that."""
+    if state.separate:
+        return Refusal(SEPARATE_MODELS, "see `slurm-ft docs replicas`")
+    size = state.replicas[0].size
+    usable = usable_nodes(hosts, state)
+    if len(usable) >= size:
+        return None
+    shared = ",".join(host for host in hosts if host not in usable)
+    if shared:
+        return Refusal(f"another job of the run has {shared} already", f"add #SBATCH --exclusive or --exclude={shared}")
+    return Refusal(f"a replica needs {size} nodes, and this job has {len(hosts)}", f"add #SBATCH --nodes={size}")
+
+
+def is_absent(replica: Replica) -> bool:
+    """Returns whether the nodes of another job would bring the replica back. No node cures a refusal."""
+    return replica.state is State.PARKED or (replica.state is State.FAILED and not replica.refusal)
+
+
+def _free_nodes(state: RunState) -> dict[str, list[str]]:
+    """Returns the spares of each job, the good ones first. The head's job has the key ''."""
+    free: dict[str, list[str]] = {}
+    for host in sorted(state.spares, key=lambda host: host in state.faulty or host in state.bad_links):
+        free.setdefault(state.host_jobs.get(host, ""), []).append(host)
+    return free
+
+
+def place(state: RunState) -> PlaceReplica | None:
+    """Returns the next absent replica that gets all its nodes from one job, if any.
+
+    A replica that was given up gets only a job that has joined since, so that it is not restarted without end.
+    """
+    if not state.jobs:
+        return None
+    for job_id, hosts in _free_nodes(state).items():
+        joined_at = state.jobs[job_id].since if job_id else state.started
+        absent = [replica for replica in state.replicas if is_absent(replica) and replica.size <= len(hosts)]
+        absent = [replica for replica in absent if replica.state is State.PARKED or replica.since < joined_at]
+        if absent:
+            # Scripts write their files in replica 0. Replicas that are not vacant may still get their nodes back.
+            replica = min(absent, key=lambda each: (each.id != 0, not each.is_vacant))
+            return PlaceReplica(replica.id, tuple(hosts[: replica.size]))
+    return None
+
+
+def without_nodes(state: RunState) -> int:
+    """Returns how many replicas have no nodes or are about to lose them, and will find no others in the run's jobs."""
+    homeless = [replica for replica in state.replicas if replica.is_vacant or state.departure_of(replica)]
+    homeless = [replica for replica in homeless if not replica.is_given_up]
+    if not homeless:
+        return 0
+    places = sum(len(hosts) // homeless[0].size for hosts in _free_nodes(state).values())
+    return max(0, len(homeless) - places)
+
+
+def why_too_few_stay(state: RunState, policy: Policy) -> str | None:
+    """Returns why the run must end if too few replicas have nodes to stay on, whatever has failed besides."""
+    homeless = sum(replica.is_vacant or state.departure_of(replica) is not None for replica in state.replicas)
+    staying = len(state.replicas) - homeless
+    if not homeless or staying >= state.required_replicas(policy.min_replicas):
+        return None
+    minimum = state.describe_minimum(policy.min_replicas)
+    return f"only {staying} of {len(state.replicas)} replicas keep their nodes, and {minimum}"
+
+
+# --- The jobs --------------------------------------------------------------------------------------------------------
+
+
+def next_action(now: float, state: RunState) -> BeginLeave | SaveForLeave | EndJob | None:
+    """Returns what is due for one of the joined jobs, if anything."""
+    for job in state.joined_jobs:
+        replicas = [replica for replica in state.replicas if state.job_of(replica) is job]
+        if job.departure is None:
+            if why := _why_unused(now, job, replicas, state):
+                return BeginLeave(job.id, LeaveCause.UNUSED, why)
+        elif all(replica.state in FINAL for replica in replicas):
+            return EndJob(job.id)
+        elif _needs_checkpoint(job.departure, replicas, state):
+            return SaveForLeave(f"job {job.slurm_id} leaves with the only copy of the state", job.departure.due - now)
+    return None
+
+
+def _why_unused(now: float, job: JoinedJob, replicas: list[Replica], state: RunState) -> str | None:
+    if state.separate:
+        return SEPARATE_MODELS
+    if any(replica.state in ACTIVE for replica in replicas):
+        return None
+    idle_since = max([job.since, *(replica.since for replica in replicas)])
+    if now - idle_since < IDLE_LIMIT:
+        return None
+    if any(map(is_absent, state.replicas)):
+        return "it has too few working nodes for a replica"
+    return "the run has no absent replica"
+
+
+def _needs_checkpoint(departure: Departure, replicas: list[Replica], state: RunState) -> bool:
+    is_ending = bool(state.stop) or state.training_is_finished
+    if is_ending or state.save or departure.has_asked_to_save or not state.uses_torchft:
+        return False
+    return any(replica.is_donor for replica in replicas) and not _staying_donors(state)
+
+
+# --- A replica of a job that leaves ----------------------------------------------------------------------------------
+
+
+def _staying_donors(state: RunState) -> list[Replica]:
+    donors = (replica for replica in state.replicas if replica.is_donor and replica.committed is not None)
+    return [replica for replica in donors if state.departure_of(replica) is None]
+
+
+def should_pause(now: float, replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica's ranks are to pause after their next commit, or to stay paused."""
+    if state.departure_of(replica) is None or state.stop or state.training_is_finished:
+        return False
+    donors = _staying_donors(state)
+    if replica.paused_step is None or not _has_waited_for_peers(now, replica, state):
+        return bool(donors)
+    # Peers that have missed its last commit can only get that from a replica that trains on.
+    return any(_has_commit(peer, replica.paused_step) for peer in donors)
+
+
+def _has_commit(peer: Replica, step: int) -> bool:
+    return peer.committed is not None and peer.committed >= step
+
+
+def _has_waited_for_peers(now: float, replica: Replica, state: RunState) -> bool:
+    return now - replica.paused_at >= commit_report_timeout(state)
+
+
+def leave(now: float, replica: Replica, departure: Departure, state: RunState, policy: Policy) -> Choice:
+    """Returns the next action for a replica whose job leaves, and whose job step is not being stopped."""
+    why = departure.why
+    if replica.state in (State.PENDING, State.PARKED):
+        return VacateReplica(replica.id, why), why
+    if now < departure.due and (wait := _wait_before_stop(now, replica, departure, state)):
+        return None, f"{why}; {wait}"
+    return EndStep(replica.id, State.PENDING, why, policy.kill_grace, Reason.LEAVE), why
+
+
+def _wait_before_stop(now: float, replica: Replica, departure: Departure, state: RunState) -> str | None:
+    """Returns what the stop of the replica's ranks waits for, or None if that loses nothing more."""
+    if replica.state not in RANKS_RUN or not state.uses_torchft:
+        return None
+    if state.is_writing(replica):
+        return "waiting for its checkpoint"
+    is_exiting = departure.is_signaled and bool(replica.done_ranks)
+    is_only_starting = replica.state is State.RUNNING and not replica.held_steps
+    if is_exiting or is_only_starting:
+        return None
+
+    donors = _staying_donors(state)
+    if not donors:
+        return "it trains on until a replica of another job has its state"
+    if replica.paused_step is None:
+        return "waiting for its next commit" if _may_pause(replica, state) else None
+    committed = [_has_commit(peer, replica.paused_step) for peer in donors]
+    if all(committed) or (any(committed) and _has_waited_for_peers(now, replica, state)):
+        return None
+    return f"waiting for its peers to commit sync step {replica.paused_step}"
+
+
+def _may_pause(replica: Replica, state: RunState) -> bool:
+    """Returns False once the ranks are known to lack slurm-ft's Manager."""
+    attempt, methods = state.moves.methods.get(replica.id, (None, ()))
+    return attempt != replica.attempt or Method.PEERS in methods

@@ -1,0 +1,77 @@
+"""The state of the jobs that have joined a run. The head's own job is not among them.
+
+    JOB_JOINED        the job's nodes become spares
+    REPLICA_PLACED    a replica that lacks nodes takes some of them, and STEP_LAUNCHED follows
+    JOB_LEAVING       the job's nodes are no spares any more, and its replicas must be gone in time
+    LEAVE_PAUSED      a replica has paused after a commit; STEP_ENDING follows
+    REPLICA_VACATED   that replica has no nodes now
+    JOB_LEFT          the job may end
+
+job_transitions.py applies these events, and job_decisions.py chooses the next action.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+KILL_WAIT = 20.0
+"""Seconds for a leave after the SIGTERM that precedes Slurm's SIGKILL. They fit into its default KillWait of 30."""
+
+
+class LeaveCause(StrEnum):
+    """Why a job leaves. The values are stored in the event log and must not change."""
+
+    TIME_LIMIT = "time_limit"
+    PREEMPTED = "preempted"
+    REQUESTED = "requested"  # `slurm-ft leave`, scancel or Ctrl-C
+    UNUSED = "unused"
+    LOST = "lost"  # it was killed, or cannot be reached
+
+
+@dataclass(frozen=True)
+class Departure:
+    """The leave of a job.
+
+    Attributes:
+        why: The message for the user.
+        due: When its replicas are stopped at the latest.
+        is_signaled: Slurm has sent SIGTERM, so ranks may exit with code 0 before the end of the training.
+        has_asked_to_save: A checkpoint has been requested since the leave began.
+    """
+
+    cause: LeaveCause
+    why: str
+    due: float
+    is_signaled: bool = False
+    has_asked_to_save: bool = False
+
+
+@dataclass(frozen=True)
+class JoinedJob:
+    """One stay of a job in the run. A requeued job joins under another `id`.
+
+    Attributes:
+        job_id: Slurm's ID, or that of a local job.
+        task: The array task ID, such as `100_1`, or '' outside a job array.
+        hosts: The nodes that it has given to the run.
+        cpus_per_host: CPUs that it has on every node.
+        since: When it joined.
+        ends: Its time limit when it joined, if it has one.
+        left: When it left, if it has.
+    """
+
+    id: str
+    job_id: str
+    hosts: tuple[str, ...]
+    since: float
+    task: str = ""
+    cpus_per_host: int = 1
+    ends: float | None = None
+    departure: Departure | None = None
+    left: float | None = None
+
+    @property
+    def slurm_id(self) -> str:
+        """The ID to show, and to pass to Slurm's commands."""
+        return self.task or self.job_id

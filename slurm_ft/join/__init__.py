@@ -1,0 +1,8 @@
+"""`slurm-ft join`: gives the nodes of this job to a run whose head is in another job.
+
+stay.py      waits for the run, serves it, and requeues the job
+fit.py       refuses a job that would disturb the training
+service.py   reports to the controller, and carries out its orders
+steps.py     the job steps that the controller has ordered
+ending.py    notices that this job or the run is about to end
+"""

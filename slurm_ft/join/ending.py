@@ -1,0 +1,124 @@
+"""Notices that this job is about to end: by its time limit, by a signal or on request.
+
+A preemption with a grace time signals only the job steps, so the controller learns of it from their agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.core.decide import LAST_SAVE_TIMEOUT
+from slurm_ft.core.job_state import KILL_WAIT, LeaveCause
+from slurm_ft.core.spec import Policy
+from slurm_ft.slurm import job_signals
+from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.submit.time_limit import is_fatal, lead_seconds, warning_seconds
+from slurm_ft.util.coherence import refreshed
+from slurm_ft.wire.job_messages import LeaveRequest
+
+RETRY_INTERVAL = 30.0
+"""Seconds between attempts to get the job's remaining time from Slurm."""
+REQUEST_POLL_INTERVAL = 1.0
+LIMIT_MARGIN = 10.0
+"""Seconds before the time limit at which the replicas are stopped at the latest."""
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+
+
+class JobEnding:
+    """`on_change` is called when `request` has changed. `ends` is the Unix time of the time limit, once it is known."""
+
+    def __init__(self, policy: Policy, on_change: Callable[[], None]) -> None:
+        self._policy = policy
+        self._on_change = on_change
+        self._request: LeaveRequest | None = None
+        self._due = math.inf
+        self.ends: float | None = None
+        self.is_interrupted = False
+        """Whether the user has pressed Ctrl-C twice."""
+
+    @property
+    def request(self) -> LeaveRequest | None:
+        """The reason to leave, with the time that is left for that, or None if the job stays."""
+        if self._request is None:
+            return None
+        return {**self._request, "within": max(0.0, self._due - time.monotonic())}
+
+    def _leave(self, cause: LeaveCause, why: str, within: float, is_signaled: bool = False) -> None:
+        first = self._request or {"cause": cause, "why": why, "within": within, "is_signaled": False}
+        self._request = {**first, "is_signaled": first["is_signaled"] or is_signaled}
+        self._due = min(self._due, time.monotonic() + within)
+        self._on_change()
+
+    def handle_signals(self) -> None:
+        loop = asyncio.get_running_loop()
+        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
+        own_warning = job_signal.number if job_signal else 0
+        for number in {*WARNING_SIGNALS, own_warning} - {0}:
+            loop.add_signal_handler(number, self._on_warning)
+        for number in (signal.SIGINT, signal.SIGHUP):
+            loop.add_signal_handler(number, self._on_interrupt)
+        loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
+
+    def _on_warning(self) -> None:
+        self._leave(LeaveCause.TIME_LIMIT, "its time limit or a preemption is near", self._policy.save_within)
+
+    def _on_interrupt(self) -> None:
+        self.is_interrupted = self._request is not None
+        self._leave(LeaveCause.REQUESTED, "it was interrupted", self._patience)
+
+    def _on_sigterm(self) -> None:
+        self._leave(LeaveCause.REQUESTED, "it received SIGTERM", KILL_WAIT, is_signaled=True)
+
+    @property
+    def _patience(self) -> float:
+        """The seconds for a leave that nothing hurries."""
+        return max(self._policy.save_within, LAST_SAVE_TIMEOUT)
+
+    async def watch_requests(self, path: Path) -> None:
+        """Waits for the file with which `slurm-ft leave` asks this job to leave."""
+        while not await asyncio.to_thread(partial(_consume, path)):
+            await asyncio.sleep(REQUEST_POLL_INTERVAL)
+        self._leave(LeaveCause.REQUESTED, "the user has asked for that", self._patience)
+
+    async def watch_time_limit(self, job_id: str, is_known: asyncio.Event) -> None:
+        """Leaves in time, right after a query to Slurm, because an administrator may have extended the limit."""
+        while True:
+            view = await asyncio.to_thread(SlurmClient().job, job_id)
+            if isinstance(view, JobView) and isinstance(view.time_left, int):
+                self.ends = time.time() + view.time_left
+            is_known.set()
+            if not isinstance(view, JobView):
+                await asyncio.sleep(RETRY_INTERVAL)
+            elif not isinstance(view.time_left, int) or not isinstance(view.time_limit, int):
+                return
+            elif (pause := view.time_left - self._lead(view.time_limit)) > 0:
+                await asyncio.sleep(pause)
+            else:
+                self._leave(LeaveCause.TIME_LIMIT, "its time limit is near", self._time_to_leave(view.time_left))
+                return
+
+    def _lead(self, time_limit: float) -> float:
+        """Returns how many seconds before its time limit the job begins to leave. It trains for half of its time."""
+        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
+        if job_signal is None:
+            return min(warning_seconds(self._policy), time_limit / 2)
+        return min(lead_seconds(self._policy, job_signal, is_fatal(job_signal, os.environ)), time_limit / 2)
+
+    def _time_to_leave(self, time_left: float) -> float:
+        return min(time_left, warning_seconds(self._policy)) - LIMIT_MARGIN
+
+
+def _consume(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        refreshed(path).unlink()
+        return True
+    return False

@@ -1,0 +1,249 @@
+"""Offers this job's nodes to the controller, and carries out its orders until the job may end.
+
+The controller's side is controller/joined_jobs.py. Like an agent, this process outlasts a controller that restarts or
+moves, but it never starts a head.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from slurm_ft.agent.controller_link import ControllerLink
+from slurm_ft.agent.failover import CHECK_LEASE_AFTER, stale_after
+from slurm_ft.core.job_decisions import IDLE_LIMIT, Refusal
+from slurm_ft.core.job_state import LeaveCause
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.join import fit
+from slurm_ft.join.ending import JobEnding
+from slurm_ft.join.steps import OrderedSteps
+from slurm_ft.launch.base import Session
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.slurm.srun import CANCEL_TIMEOUT
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient, Unknown
+from slurm_ft.util.aio import Tasks
+from slurm_ft.wire.job_messages import JobOrders, JobReport, JobTerms
+from slurm_ft.wire.protocol import AgentIdentity
+
+HEAD_JOB_POLL_INTERVAL = 20.0
+"""Seconds between queries to Slurm for the job of a head that is silent."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How a stay has ended.
+
+    Attributes:
+        why: The message for the user.
+        cause: Why this job has left, or None if the run has ended or this job was refused.
+        refusal: Why it was refused, if it was.
+        may_rejoin: Whether the run goes on without knowing this job, which can offer its nodes again.
+        has_served: Whether it has run a job step.
+    """
+
+    why: str
+    cause: LeaveCause | None = None
+    refusal: Refusal | None = None
+    may_rejoin: bool = False
+    has_served: bool = False
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A job that wants to join.
+
+    Attributes:
+        head: The session of the run.
+        own: This job's resources. Its `id` becomes `JoinedJob.id`.
+        problem: Why it does not fit, if that is known already. The run's log shall say so too.
+        since: When it began to hold its nodes for this run, by time.monotonic().
+    """
+
+    paths: RunPaths
+    spec: RunSpec
+    head: Session
+    own: Session
+    problem: Refusal | None
+    since: float
+
+
+class JobService:
+    """One stay of this job in the run. Create it in the event loop. `say` prints a line for the user."""
+
+    def __init__(self, candidate: Candidate, say: Callable[[str], None]) -> None:
+        self._candidate = candidate
+        self._say = say
+        self._backend = backend_of(candidate.spec.cluster)
+        self._outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self._tasks = Tasks(self._on_task_error)
+        # The ID makes the connection's name unique, because the processes of two jobs may have the same PID.
+        identity: AgentIdentity = {"replica": -1, "step": int(candidate.own.id, 16), "index": 0, "host": ""}
+        self._link = ControllerLink(candidate.paths, identity, label_reports=False)
+        self._ending = JobEnding(candidate.spec.policy, self._link.request_heartbeat)
+        launcher = self._backend.launcher(candidate.spec, candidate.own)
+        self._steps = OrderedSteps(candidate.paths, launcher, self._tasks.spawn, self._link.request_heartbeat)
+        self._problem = candidate.problem
+        self._is_checking = False
+        self._is_checked = False
+        self._has_joined = False
+        self._began = time.monotonic()
+
+    async def run(self) -> Outcome:
+        candidate = self._candidate
+        self._ending.handle_signals()
+        if self._backend.has_time_limit:
+            is_known = asyncio.Event()
+            self._tasks.spawn(self._ending.watch_time_limit(candidate.own.allocation.slurm_id, is_known))
+            await is_known.wait()
+        self._tasks.spawn(self._ending.watch_requests(candidate.paths.leave_request(candidate.own.id)))
+        for task in (self._report(), self._obey(), self._watch_head(), self._link.request_heartbeats_on_connect()):
+            self._tasks.spawn(task)
+        try:
+            return await self._outcome
+        finally:
+            await self._steps.kill_all(CANCEL_TIMEOUT)
+            await self._tasks.cancel_all()
+            self._link.close(0)
+
+    def _end(self, why: str, cause: LeaveCause | None = None, refusal: Refusal | None = None, **more: bool) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result(Outcome(why, cause, refusal, has_served=self._steps.has_run_any, **more))
+
+    def _on_task_error(self, error: BaseException) -> None:
+        if not self._outcome.done():
+            self._outcome.set_exception(error)
+
+    # Reports
+
+    async def _report(self) -> None:
+        while True:
+            self._link.send_heartbeat(self._make_report())
+            self._end_if_overdue()
+            await self._link.wait_for_heartbeat(0)
+
+    def _make_report(self) -> JobReport:
+        candidate = self._candidate
+        own = candidate.own
+        report: JobReport = {
+            "type": "job",
+            "epoch": self._link.epoch,
+            "id": own.id,
+            "offer": {
+                "session": candidate.head.id,
+                "job_id": own.job_id,
+                "task": own.task,
+                "hosts": list(own.hosts),
+                "cpus_per_host": own.cpus_per_host,
+                "age": round(time.monotonic() - candidate.since, 1),
+                "ends": self._ending.ends,
+            },
+            "is_checked": self._is_checked,
+            "steps": self._steps.results,
+        }
+        if self._problem is not None:
+            report["problem"] = self._problem
+        if leave := self._ending.request:
+            report["leave"] = leave
+        return report
+
+    def _end_if_overdue(self) -> None:
+        """Ends a job that has not joined in time, or that must leave and has no controller to arrange that."""
+        leave = self._ending.request
+        if leave is not None:
+            is_unanswered = not leave["within"] and self._link.silence() > CHECK_LEASE_AFTER
+            if is_unanswered or not self._is_checked or self._ending.is_interrupted:
+                self._end(f"this job leaves: {leave['why']}", LeaveCause(leave["cause"]))
+        is_waiting = self._is_checked and not self._has_joined
+        if is_waiting and time.monotonic() - self._began > IDLE_LIMIT:
+            self._end("the run is ending, and has no use for this job", LeaveCause.UNUSED)
+
+    # Orders
+
+    async def _obey(self) -> None:
+        while True:
+            orders = await self._link.receive()
+            if orders["type"] == "job_orders":
+                self._follow(orders)
+
+    def _follow(self, orders: JobOrders) -> None:
+        if "steps" in orders:
+            if not self._has_joined:
+                self._say(f"this job has joined the run in {self._candidate.paths.root}")
+            self._has_joined = True
+            self._steps.follow(orders["steps"])
+        elif "terms" in orders and not self._is_checking:
+            self._is_checking = True
+            self._tasks.spawn(self._check(orders["terms"]))
+        elif "refusal" in orders:
+            refusal = Refusal(*orders["refusal"])
+            self._end(refusal.error, refusal=refusal)
+        elif "departure" in orders:
+            cause, why = orders["departure"]
+            self._end(why, LeaveCause(cause), may_rejoin=cause == LeaveCause.LOST)
+        elif "run_code" in orders:
+            self._end(_describe_end(orders["run_code"]))
+        elif orders.get("is_other_session"):
+            self._end("the run has continued in another job", may_rejoin=True)
+
+    async def _check(self, terms: JobTerms) -> None:
+        candidate = self._candidate
+        self._problem = await fit.check_peers(candidate.paths, candidate.spec, candidate.own, terms)
+        self._is_checked = self._problem is None
+        self._link.request_heartbeat()
+
+    # A silent controller
+
+    async def _watch_head(self) -> None:
+        """Follows a controller that has moved, and ends this job once none will answer any more."""
+        watch = leases.LeaseWatch()
+        asked_at = -HEAD_JOB_POLL_INTERVAL
+        while True:
+            await asyncio.sleep(leases.RENEW)
+            if self._link.silence() < CHECK_LEASE_AFTER:
+                continue
+            self._link.redial()
+            claim = await asyncio.to_thread(leases.newest_if_readable, self._candidate.paths.lease)
+            is_stale = watch.unchanged(time.monotonic(), claim) > stale_after(self._candidate.spec.policy.head_timeout)
+            if claim is not None and claim.ended is not None:
+                self._end(_describe_end(claim.ended))
+            elif is_stale and time.monotonic() - asked_at >= HEAD_JOB_POLL_INTERVAL:
+                asked_at = time.monotonic()
+                await self._end_with_head_job()
+            self._end_if_unreachable(is_stale)
+
+    async def _end_with_head_job(self) -> None:
+        """A head that was killed with its job has left no word."""
+        head = self._candidate.head
+        if self._backend.is_one_machine:
+            with contextlib.suppress(OSError):
+                claim = leases.newest(self._candidate.paths.lease)
+                is_held = claim is not None and leases.held_here(self._candidate.paths.lease, claim)
+                if not is_held and self._link.silence() > IDLE_LIMIT:
+                    self._end("the run has lost its head")
+            return
+        view = await asyncio.to_thread(SlurmClient().job, head.allocation.slurm_id)
+        if isinstance(view, Unknown) or (isinstance(view, JobView) and not view.state.state.running):
+            self._end(f"the run's job {head.allocation.slurm_id} has ended")
+
+    def _end_if_unreachable(self, is_stale: bool) -> None:
+        """Running ranks are worth as long a wait as their agents allow. A job without any is only idle."""
+        has_ranks = None in self._steps.results.values()
+        limit = self._candidate.spec.policy.orphan_timeout if has_ranks else IDLE_LIMIT
+        if self._link.silence() <= limit:
+            return
+        if self._problem is not None:
+            self._end(self._problem.error, refusal=self._problem)
+        elif self._is_checking or is_stale:
+            self._end(f"the run's controller has not responded for {self._link.silence():.0f} s")
+        else:
+            refusal = fit.no_route_to_head(self._candidate.paths)
+            self._end(refusal.error, refusal=refusal)
+
+
+def _describe_end(code: int) -> str:
+    return f"the run has ended, with exit code {code}"

@@ -1,0 +1,72 @@
+"""The messages between the controller and a joined job's `slurm-ft join`. They use the agents' channel (channel.py)."""
+
+from __future__ import annotations
+
+from typing import Literal, NotRequired, TypedDict
+
+StepWish = Literal["run", "terminate", "kill"]
+
+
+class JobOffer(TypedDict):
+    """What a job brings. `session` is the ID of the run's session against which it has checked itself."""
+
+    session: str
+    job_id: str
+    task: str
+    hosts: list[str]
+    cpus_per_host: int
+    age: float  # seconds for which it has held its nodes for this run
+    ends: float | None  # the Unix time of its time limit
+
+
+class StepResult(TypedDict):
+    """The fields of `launch.base.Ended`."""
+
+    code: int | None
+    what: str
+    unanswered: bool
+
+
+class LeaveRequest(TypedDict):
+    cause: str  # a LeaveCause
+    why: str
+    within: float
+    is_signaled: bool
+
+
+class JobReport(TypedDict):
+    """A job's heartbeat."""
+
+    type: Literal["job"]
+    epoch: NotRequired[int]
+    id: str
+    offer: JobOffer
+    is_checked: bool  # it has found that it fits the `JobTerms`
+    problem: NotRequired[tuple[str, str]]  # the error and the hint, if it does not fit
+    steps: dict[str, StepResult | None]  # by name; None while one runs
+    leave: NotRequired[LeaveRequest]
+
+
+class JobTerms(TypedDict, total=False):
+    """What a job must have in common with the run's replicas, and can only learn from the controller."""
+
+
+class StepOrder(TypedDict):
+    replica: int
+    step: int
+    hosts: list[str]
+    wish: StepWish
+    have_agents_exited: bool
+
+
+class JobOrders(TypedDict):
+    """The reply to a `JobReport`. It has one of the optional fields."""
+
+    type: Literal["job_orders"]
+    epoch: NotRequired[int]
+    terms: NotRequired[JobTerms]  # it has not joined yet
+    steps: NotRequired[dict[str, StepOrder]]  # it has joined. Job steps that are not listed must be killed
+    refusal: NotRequired[tuple[str, str]]  # an error and a hint
+    departure: NotRequired[tuple[str, str]]  # it has left: the LeaveCause, and the message
+    is_other_session: NotRequired[bool]
+    run_code: NotRequired[int]  # the run has ended with this exit code

@@ -17,6 +17,7 @@ class Judge:
     Attributes:
         weights: The weights after each number of steps.
         contributors: For each step, the replicas whose batches it has trained.
+        sequences: For each step, how many sequences it has trained.
     """
 
     def __init__(self, initial, steps):
@@ -25,6 +26,7 @@ class Judge:
         self.adamw = plain_llama.adamw(self.parameters)
         self.weights = [initial]
         self.contributors = []
+        self.sequences = []
         self.largest_difference = 0.0
         self._reads = defaultdict(list)  # by try
         self._committed = []  # the try of each step
@@ -51,6 +53,7 @@ class Judge:
         plain_llama.train_step(self.parameters, self.adamw, batches, plain_llama.learning_rate(step, self.steps))
         self.weights.append(titan_records.cloned(self.parameters))
         self.contributors.append({read["replica"] for read in reads})
+        self.sequences.append(sum(len(tokens) for tokens, *_ in batches))
         self._committed.append(try_id)
 
 

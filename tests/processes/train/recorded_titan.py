@@ -173,3 +173,16 @@ def paced_llama3_8b(seq_len=32):
     schedule.warmup_steps = 2
     schedule.decay_ratio = 0.8
     return recorded(config)
+
+
+def slow_llama3_8b(seq_len=32):
+    """Takes two seconds for a step, until the file `hurry` exists."""
+    config = paced_llama3_8b(seq_len)
+    train_step = Trainer.train_step
+
+    def slow_step(trainer, batches):
+        narrow_llama.PAUSE = 0.0 if Path("hurry").exists() else 2.0
+        train_step(trainer, batches)
+
+    Trainer.train_step = slow_step
+    return config

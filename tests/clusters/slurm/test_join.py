@@ -8,10 +8,10 @@ import torch
 from slurm_ft.core.events import Kind
 from slurm_ft.core.transitions import fold
 from slurm_ft.run_folder.event_log import read
-from slurm_ft.train.config_registry import ASSETS
 from slurm_ft.util.files import write_atomic
 from tests.clusters.slurm import joined_run as driver
 from tests.clusters.slurm.programs import joining_loop
+from tests.gpus.cuda.readme_job import ASSETS
 from tests.processes.train import narrow_llama, titan_records
 
 pytestmark = [pytest.mark.compares, pytest.mark.timeout(900)]

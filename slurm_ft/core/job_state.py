@@ -75,3 +75,8 @@ class JoinedJob:
     def slurm_id(self) -> str:
         """The ID to show, and to pass to Slurm's commands."""
         return self.task or self.job_id
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it was killed or cut off, and so had no time to leave."""
+        return self.departure is not None and self.departure.cause is LeaveCause.LOST

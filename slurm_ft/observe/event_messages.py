@@ -233,12 +233,13 @@ class EventMessages:
         )
 
     def _is_rejoining(self, event: Event) -> bool:
-        """Returns whether the event's replica has restarted, and does not train with its peers yet."""
+        """Returns whether the event's replica has restarted or joins late, and does not train with its peers yet."""
         state = self._context.state
         replica = state.replica_of(event)
         if replica is None or not state.uses_torchft:
             return False
-        return replica.failures > 0 and replica.state is State.RUNNING
+        starts_late = replica.failures > 0 or bool(state.jobs)
+        return starts_late and replica.state is State.RUNNING
 
     def _shown_lost_updates(self) -> LostUpdates | None:
         lost = self._lost_updates.total

@@ -21,7 +21,7 @@ from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
 from slurm_ft.core.vote_errors import ABORT_NOTICE, is_local
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
-from slurm_ft.observe import moves
+from slurm_ft.observe import job_text, moves
 from slurm_ft.observe.lost_updates import LostUpdates
 from slurm_ft.observe.text import exit_meaning, hostlist, plural, short, span
 from slurm_ft.util.units import format_bytes
@@ -96,8 +96,13 @@ def _run_started(data: Data) -> str:
         message += f" in job {data['job_id']}"
     message += " relaunched" if data.get("relaunched") else " started"
     if len(replicas) > 1:
-        message += f": {len(replicas)} replicas"
+        message += f": {count_replicas(sum(map(bool, replicas)), len(replicas))}"
     return f"{message} on {plural(node_count, 'node')}"
+
+
+def count_replicas(with_nodes: int, total: int) -> str:
+    """Returns `3 replicas`, or `2 of 3 replicas` if one is vacant."""
+    return f"{total} replicas" if with_nodes == total else f"{with_nodes} of {total} replicas"
 
 
 def _head_started(data: Data) -> str | None:
@@ -385,6 +390,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.WEIGHTS: _what,
     Kind.NOTE: lambda data: str(data.get("text", "")),
     Kind.RUN_ENDED: describe_run_end,
+    **job_text.FORMATTERS,
     **moves.FORMATTERS,
 }
 """The function that describes each kind of event. It returns None if the event needs no message."""

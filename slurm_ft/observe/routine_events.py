@@ -13,7 +13,9 @@ from slurm_ft.observe.event_messages import REPEAT_INTERVAL, EventContext, RateL
 from slurm_ft.observe.event_text import Data, describe_lost_peer, describe_source
 from slurm_ft.observe.text import words
 
-ALWAYS_ROUTINE = frozenset({Kind.HOST_PLACED, Kind.RANK_DONE, Kind.QUORUM, Kind.JIT_STARTED, Kind.STEP_LAUNCHED})
+ALWAYS_ROUTINE = frozenset(
+    {Kind.HOST_PLACED, Kind.RANK_DONE, Kind.QUORUM, Kind.JIT_STARTED, Kind.STEP_LAUNCHED, Kind.LEAVE_PAUSED}
+)
 EVIDENCE = frozenset({Kind.RANK_FAILED, Kind.HANG_LOCATED, Kind.HANG_EXPLAINED, Kind.STEP_EXITED, Kind.PROGRESSED})
 """Events that count only as far as they change an incident, provided that the run's state is known."""
 
@@ -40,7 +42,10 @@ def is_routine(event: Event, context: EventContext) -> bool:
             until = get_number(data, "until") or 0.0
             return until - event.t < REPEAT_INTERVAL
         case Kind.STEP_ENDING:
-            return _is_routine_ending(data, state)
+            has_nothing_to_stop = replica is not None and replica.is_vacant
+            return has_nothing_to_stop or _is_routine_ending(data, state)
+        case Kind.JOB_LEFT if job := state.jobs.get(str(data.get("job"))):
+            return job.is_lost  # a line has said so
         case Kind.COMMIT if data.get("committed") and not data.get("again"):
             return replica is not None or data.get("attempt") == 1
         case Kind.JIT_ENDED | Kind.JIT_STORED:

@@ -50,11 +50,19 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             known = before.replica_of(event)
             duplicate = known is not None and (known.then is State.FAILED or known.is_stranded)
             when = " in this job" if get_reason(data) is Reason.NODES_LOST else ""
-            return None if duplicate else _given_up(event, f"replica {replica} will not be restarted{when}")
+            ends_with_run = known is not None and known.is_vacant
+            headline = f"replica {replica} will not be restarted{when}"
+            return None if duplicate or ends_with_run else _given_up(event, headline)
         case Kind.STRANDED:
             return _given_up(event, f"the run continues without replica {replica}")
         case Kind.HOST_REPLACED if data["bad"] != data["spare"]:
             return "spare_used", f"spare node {data['spare']} replaces {data['bad']} in replica {replica}"
+        case Kind.JOB_JOINED:
+            return "job_joined", f"job {data.get('task') or data['job_id']} has joined with {','.join(data['hosts'])}"
+        case Kind.JOB_REFUSED:
+            return "job_refused", f"job {data['job_id']} cannot join: {data['why']}"
+        case Kind.JOB_LEFT if departure := before.jobs[data["job"]].departure:
+            return "job_left", departure.why
         case Kind.HOST_SLOW:
             return "slow_host", str(data["what"])
         case Kind.WEIGHTS if data["odd"] and before.divergence is None:

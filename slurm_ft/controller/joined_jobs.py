@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 
 from slurm_ft.controller.agents import AgentRegistry
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.preemption import QUERY_TIMEOUT
 from slurm_ft.core import job_decisions
 from slurm_ft.core.actions import BeginLeave
 from slurm_ft.core.events import Kind
@@ -29,6 +28,9 @@ from slurm_ft.slurm.views import Preemption
 from slurm_ft.util.aio import Spawn
 from slurm_ft.wire import protocol
 from slurm_ft.wire.job_messages import JobOffer, JobOrders, JobReport, StepOrder, StepWish
+
+QUERY_TIMEOUT = 5.0
+"""Seconds to wait for Slurm. Two queries must be shorter than the agents' wait for the reason of a SIGTERM."""
 
 
 def allocation_on(host: str, own: JobAllocation, state: RunState) -> JobAllocation:
@@ -253,7 +255,7 @@ class JoinedJobs:
         return departure is not None and departure.is_signaled
 
     async def _leave_if_ending(self, job: JoinedJob) -> None:
-        client = SlurmClient(timeout=QUERY_TIMEOUT / 2)
+        client = SlurmClient(timeout=QUERY_TIMEOUT)
         preemption = await asyncio.to_thread(client.preemption, job.slurm_id)
         if isinstance(preemption, Preemption):
             self.leave(job, LeaveCause.PREEMPTED, "it was preempted", _time_left(preemption), is_signaled=True)

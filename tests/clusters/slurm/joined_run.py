@@ -10,9 +10,10 @@ import pytest
 
 from slurm_ft.core import commits
 from slurm_ft.core.events import Kind
+from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
-from tests.clusters.slurm.batch_run import BatchRun
+from tests.clusters.slurm.batch_run import REQUEUE_CODE, BatchRun
 from tests.clusters.slurm.jobs import active_jobs
 from tests.clusters.slurm.preemptible_job import CONF
 from tests.support.waiting import wait_until
@@ -29,6 +30,11 @@ class JoinedRun(BatchRun):
         self.folder = folder
         path = f"{Path(sys.executable).parent}:{cluster.environ['PATH']}"
         self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1", **dict(environ)}
+
+    def exited(self):
+        """A head that fails before its controller runs leaves no event."""
+        claim = lease.newest_if_readable(self.run_folder / "lease")
+        return claim is not None and claim.ended not in (None, REQUEUE_CODE)
 
     def call(self, *command):
         result = subprocess.run(command, env=self.environ, cwd=self.folder, capture_output=True, text=True, timeout=300)

@@ -66,7 +66,7 @@ class ConstantBatch(Workload):
         sizes = {len(share) for share in self._first_shares().values()}
         return sizes.pop() if len(sizes) == 1 else 0
 
-    def compute_overlapped(self, batches: Iterator[Any]) -> None:
+    def run_passes(self, batches: Iterator[Any]) -> None:
         for number in sorted(self._take_first_share()):
             self._compute_micro_batch(batches, number)
 

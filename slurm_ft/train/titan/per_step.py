@@ -105,7 +105,7 @@ class PerStep:
         manager = self._manager
         local = self._local
         averager = self._averager
-        self._workload.compute_overlapped(batches)
+        self._workload.run_passes(batches)
         averager.finish()
         correction = self._workload.correction_on_device()
         if correction is not None:

@@ -104,7 +104,7 @@ class OwnGradient:
 class Workload:
     """Each replica trains its own batches, and has the weight 1. One with a non-finite gradient is left out.
 
-    Each try calls at most one of `warm_up`, `compute_overlapped` and `compute`. All ranks call each method together.
+    Each try calls at most one of `warm_up`, `run_passes` and `compute`. All ranks call each method together.
 
     Attributes:
         saw_nonfinite: Whether a tally of the latest try has shown a non-finite gradient in any member.
@@ -136,7 +136,7 @@ class Workload:
         trainer = self._trainer
         return trainer.gradient_accumulation_steps if trainer.all_have_data else 0
 
-    def compute_overlapped(self, batches: Iterator[Any]) -> None:
+    def run_passes(self, batches: Iterator[Any]) -> None:
         """Runs `common_passes` passes and sets the gradient's weight, without waiting for the GPU."""
         self._local.compute(batches, self._trainer.gradient_accumulation_steps)
         self._gradient.weight = 1.0
@@ -152,7 +152,7 @@ class Workload:
         """Computes and checks this replica's gradient. Returns the last tally, or None if the step has failed."""
         is_worker = self._trainer.info.replica in self.members.workers()
         if is_worker and not self._trainer.is_idle():
-            self.compute_overlapped(batches)
+            self.run_passes(batches)
         return self._tally_in_all_ranks(self._gradient.check())
 
     def conclude(self, tally: Tally) -> None:

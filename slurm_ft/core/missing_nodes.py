@@ -89,7 +89,8 @@ def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> b
     if _is_awaited(now, replica, state, policy) or _has_place_elsewhere(replica, state):
         return True
     # Parked replicas that are past their own timeout must not keep each other waiting.
-    others = [other for other in state.replicas if other.id != replica.id and not other.is_vacant]
+    others = [other for other in state.replicas if other.id != replica.id]
+    others = [other for other in others if not other.is_vacant and not state.departure_of(other)]
     others = [other for other in others if other.state is not State.PARKED or _is_awaited(now, other, state, policy)]
     run_continues = any(other.state not in FINAL for other in others)
     remaining = sum(not other.is_given_up and other.state is not State.STOPPED for other in others)

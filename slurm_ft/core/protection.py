@@ -364,7 +364,7 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str | No
         remedy = "sync more often" if in_memory else use_keeper
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
-        return "no other replica is left to heal from (resume the run on more nodes)"
+        return "no other replica is left to heal from (add a job with `slurm-ft join`)"
     if state.peers:
         return "a single replica has no peer to heal from (use --replicas 2)"
     if state.jit and setup.ranks > 1:

@@ -21,7 +21,10 @@ from slurm_ft.errors import LaunchError
 
 
 class World:
-    """`replicas` replicas of `hosts` nodes with `ranks` ranks each. Only the test advances the clock."""
+    """`replicas` replicas of `hosts` nodes with `ranks` ranks each. Only the test advances the clock.
+
+    The last `absent` replicas have no nodes.
+    """
 
     def __init__(
         self,
@@ -33,6 +36,7 @@ class World:
         spares: int = 0,
         record: Callable[[Event], None] | None = None,
         bad_hosts: tuple[str, ...] = (),
+        absent: int = 0,
     ) -> None:
         self.policy = policy or Policy()
         self.now = 1000.0
@@ -48,7 +52,7 @@ class World:
         self.asked: dict[int, str] = {}  # the last command to each replica: clear or end
         self._pids = count(100)
         self.supervisor = Supervisor(self.policy, self, record or self.recorded.append, lambda: self.now)
-        names = [[f"node{r * hosts + h}" for h in range(hosts)] for r in range(replicas)]
+        names = [[f"node{r * hosts + h}" for h in range(hosts)] for r in range(replicas - absent)] + [[]] * absent
         spare_names = [f"spare{number}" for number in range(spares)]
         self.supervisor.record(
             Kind.RUN_STARTED,
@@ -234,16 +238,20 @@ class World:
         self.supervisor.state = state
         self.supervisor.act()
 
+    def obey(self, replica: int) -> None:
+        """Completes the replica's pending command."""
+        if self.asked.get(replica) == "end":
+            self.exit(replica, "as asked")
+        elif self.replica(replica).state is State.CLEARING:
+            self.cleared(replica)
+
     def settle(self, rounds: int = 200) -> None:
         """Completes pending commands and advances the clock until the run has ended."""
         for _ in range(rounds):
             if self.code is not None:
                 return
-            for replica, asked in list(self.asked.items()):
-                if asked == "end":
-                    self.exit(replica, "as asked")
-                elif self.replica(replica).state is State.CLEARING:
-                    self.cleared(replica)
+            for replica in list(self.asked):
+                self.obey(replica)
             self.wait(5.0)
         raise AssertionError(f"the run does not end: {self.supervisor.reasons}")
 

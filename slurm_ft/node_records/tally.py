@@ -4,7 +4,8 @@ The log has each event once, however often the job was requeued or its head repl
 the log, and writing them again replaces them with the same.
 
 A node is blamed only on evidence against it. The node of a crashed or hung rank is not blamed, because every bug has to
-surface somewhere. Injected faults and the failures that accompany a stop or a preemption are left out.
+surface somewhere. Injected faults and the failures that accompany a stop, a preemption or the leave of a joined job are
+left out. A joined job that is lost is an outage: Slurm may have killed it, so its silent nodes are not blamed.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from slurm_ft.core import known_errors
 from slurm_ft.core.commits import join_records
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.root_cause import STOP_WINDOW
 from slurm_ft.core.srun_errors import NODE_FAILURE
@@ -43,6 +45,9 @@ INJECTION_WINDOW = 600.0
 OUTAGE_WINDOW = 60.0
 """If most nodes of a job fail alike within this many seconds, the cause is not in the nodes."""
 UNAVAILABLE = frozenset({Cause.NODE_LOST, Cause.HEALTH_CHECK})
+CHANGES_NODES = frozenset(
+    {Kind.HOST_REPLACED, Kind.JOB_JOINED, Kind.JOB_LEFT, Kind.REPLICA_VACATED, Kind.REPLICA_PLACED}
+)
 HOUR = 3600
 
 
@@ -103,14 +108,18 @@ class Job:
             self._track_use(event.t)
             self.node_count = len(self.in_use) + len(self.state.spares)
             return
-        if event.kind is Kind.HOST_REPLACED:
+        if event.kind in CHANGES_NODES:
             self._track_use(event.t)
+            self.node_count = max(self.node_count, len(self.in_use) + len(self.state.spares))
+            self._end_downtime_of_vacant(event.t)
+        elif event.kind is Kind.JOB_LEAVING:
+            self._excuse_job(self.state.jobs[event.data["job"]], event.t)
         elif event.kind is Kind.STOP_REQUESTED and not before.stop and not self.state.giving_up:
             self.findings = [found for found in self.findings if found.node or found.t < event.t - STOP_WINDOW]
-        if before.stop:
+        previous = before.replica_of(event)
+        if before.stop or (previous is not None and before.departure_of(previous)):
             return
 
-        previous = before.replica_of(event)
         if previous is not None:
             self._track_replica(previous, self.state.replicas[previous.id], event)
         for node, cause in self._evidence(previous, event):
@@ -121,6 +130,39 @@ class Job:
         self.used += [(node, self.in_use[node], t) for node in self.in_use.keys() - set(nodes)]
         self.in_use = {node: self.in_use.get(node, t) for node in nodes}
 
+    def _end_downtime_of_vacant(self, t: float) -> None:
+        """A replica without nodes keeps none from training."""
+        for number in [number for number in self.recovering if self.state.replicas[number].is_vacant]:
+            finding = self.recovering.pop(number)
+            finding.until = finding.until or t
+
+    def _excuse_job(self, job: JoinedJob, t: float) -> None:
+        """Revises the findings that were only the first signs of a joined job's end."""
+        replicas = [replica.id for replica in self.state.replicas if self.state.job_of(replica) is job]
+        own = [self.recovering[number] for number in replicas if number in self.recovering]
+        unexplained = [found for found in own if not found.node and found.until is None]
+        if job.is_lost:
+            self._turn_into_outage(job, unexplained)
+        elif job.departure is not None and job.departure.is_signaled:
+            self._drop([found for found in unexplained if found.t >= t - STOP_WINDOW])
+
+    def _turn_into_outage(self, job: JoinedJob, unexplained: list[CountedFailure]) -> None:
+        """Blames no node for the latest losses in a job that is lost as a whole."""
+        lost = [found for found in self.findings if found.cause is Cause.NODE_LOST and found.node in job.hosts]
+        latest = max((found.t for found in (*lost, *unexplained)), default=0.0)
+        for found in (*lost, *unexplained):
+            if latest - found.t >= OUTAGE_WINDOW:
+                continue
+            self.unavailable.pop(found.node, None)
+            found.cause = Cause.OUTAGE
+            found.node = ""
+            found.crash = None
+            if not found.idle_nodes:  # a further node of a replica, whose failure has its own finding
+                self._drop([found])
+
+    def _drop(self, dropped: list[CountedFailure]) -> None:
+        self.findings = [found for found in self.findings if not any(found is other for other in dropped)]
+
     def _track_replica(self, before: Replica, after: Replica, event: Event) -> None:
         finding = self.recovering.get(after.id)
         if after.failure is not None and after.failures > before.failures:
@@ -129,7 +171,7 @@ class Job:
                 self._add_failure(after, event)
         elif event.kind in (Kind.RANK_FAILED, Kind.HANG_LOCATED) and after.failure is not before.failure:
             if finding is not None and not finding.node:  # the cause has been revised
-                self.findings = [other for other in self.findings if other is not finding]
+                self._drop([finding])
                 self._add_failure(after, event)
         elif event.kind is Kind.INJECTED and not event.data.get("error"):
             self.injected_at[after.id] = event.t
@@ -198,7 +240,7 @@ class Job:
 
         if current is not None and current.node in ("", node):
             if known is not None:  # Slurm has removed the node before the replica failed
-                self.findings = [other for other in self.findings if other is not known]
+                self._drop([known])
             if not current.node:
                 current.node = node
                 current.cause = known.cause if known else cause

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from slurm_ft.core.actions import BeginLeave
@@ -30,13 +31,13 @@ class JoinedWorld(World):
             self.quorum(number)
         self.train(1)
 
-    def train(self, steps: int) -> None:
+    def train(self, steps: int, without: Collection[int] = ()) -> None:
         """Lets all running ranks that have not paused commit so many steps of one second."""
         for _ in range(steps):
             self.now = float(int(self.now) + 1)
             self.step += 1
             for replica in self.supervisor.state.replicas:
-                if replica.state in RANKS_RUN and replica.paused_step is None:
+                if replica.state in RANKS_RUN and replica.paused_step is None and replica.id not in without:
                     vote = {"step": self.step, "train_step": self.step, "quorum_id": 1, "committed": True}
                     self.take(Kind.COMMIT, replica.id, attempt=replica.attempt, **vote)
                     self.progress(replica.id)
@@ -64,7 +65,8 @@ class JoinedWorld(World):
         self.exit(replica, "as asked")
 
     def lose(self, job: str, *replicas: int) -> None:
-        """Kills a job without notice."""
+        """Kills a job without notice, which shows after 15 s."""
+        self.train(15, without=replicas)
         for replica in replicas:
             for index in range(self.hosts):
                 self.silent(replica, index)

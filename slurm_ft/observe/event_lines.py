@@ -12,7 +12,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.roles import role_of
-from slurm_ft.core.state import Failure, Replica, with_node_names
+from slurm_ft.core.state import Failure, Replica, RunState, with_node_names
 from slurm_ft.observe import story
 from slurm_ft.observe.event_messages import EventContext, EventMessages
 from slurm_ft.observe.event_text import describe_start
@@ -45,6 +45,11 @@ class EventFormatter:
         self._milestones = MilestoneFilter(self._context)
         self._starts: dict[int | None, str] = {}  # where each replica's current attempt has got its state
         self._statement: list[str] = []  # the last statement of protection
+
+    @property
+    def state(self) -> RunState:
+        """The run as of the last event that was passed to `line`."""
+        return self._context.state
 
     def resume(self, ledger: Ledger, t: float) -> None:
         """Prepares for the events from time `t` of the latest job in `ledger`."""

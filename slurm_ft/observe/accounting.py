@@ -62,8 +62,8 @@ class Accounts:
 
 
 def job_ids(events: Iterable[Event]) -> list[str]:
-    """Returns the distinct Slurm job IDs of a run, oldest first."""
-    ids = (str(event.data.get("job_id", "")) for event in events if event.kind is Kind.RUN_STARTED)
+    """Returns the distinct Slurm job IDs of a run, including those of joined jobs, oldest first."""
+    ids = (str(event.data.get("job_id", "")) for event in events if event.kind in (Kind.RUN_STARTED, Kind.JOB_JOINED))
     return list(dict.fromkeys(job for job in ids if job and not job.startswith("L")))
 
 
@@ -112,28 +112,36 @@ def reconcile(
 
 def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[AccountedStep]:
     job = ""
+    joined: dict[str, str] = {}  # the ID of the joined job that has each node
     started = []
     ends: dict[tuple[str, int, int], str] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:
             job = str(event.data.get("job_id", ""))
+            joined.clear()
+        elif event.kind is Kind.JOB_JOINED:
+            joined |= dict.fromkeys(_hosts(event), str(event.data.get("job_id", "")))
         elif event.replica is not None and event.kind is Kind.STEP_LAUNCHED:
-            started.append((job, event))
+            owner = next((joined[host] for host in _hosts(event) if host in joined), job)
+            started.append((job, owner, event))
             ends.pop((job, event.replica, _number(event)), None)
         elif event.replica is not None and event.kind is Kind.STEP_EXITED:
             code = event.data.get("code")
             ends[job, event.replica, _number(event)] = "exited 0" if code == 0 else str(event.data.get("what", ""))
     steps = []
-    for position, (job, event) in enumerate(started):
+    for position, (job, owner, event) in enumerate(started):
         assert event.replica is not None
-        later = (other.t for _, other in started[position + 1 :] if other.replica == event.replica)
+        later = (other.t for _, _, other in started[position + 1 :] if other.replica == event.replica)
         until = next(later, float("inf"))
         during = [i for i in incidents if i.replica == event.replica and event.t <= i.failed < until]
-        hosts = tuple(str(host) for host in event.data.get("hosts") or ())
         ended = ends.get((job, event.replica, _number(event)), "")
         name = str(event.data.get("name") or f"sft-r{event.replica}-s{_number(event)}")
-        steps.append(AccountedStep(job, event.replica, hosts, event.t, ended, tuple(during), None, name))
+        steps.append(AccountedStep(owner, event.replica, _hosts(event), event.t, ended, tuple(during), None, name))
     return steps
+
+
+def _hosts(event: Event) -> tuple[str, ...]:
+    return tuple(str(host) for host in event.data.get("hosts") or ())
 
 
 def _number(event: Event) -> int:

@@ -77,6 +77,8 @@ def what_next(now: float, replica: Replica, policy: Policy, state: RunState) -> 
     """
     if replica.state in FINAL or state.is_mesh:
         return None
+    if state.departure_of(replica):
+        return "it releases its nodes, and is absent until it gets others"
     if replica.jit.writing:
         return f"they are stopped when it is complete, or after {policy.jit_timeout:g} s without progress"
     if replica.state in RANKS_RUN:
@@ -98,6 +100,8 @@ def what_next(now: float, replica: Replica, policy: Policy, state: RunState) -> 
 
 
 def _next_without_node(replica: Replica, state: RunState) -> str:
+    if replica.is_vacant:
+        return "it starts when another job calls `slurm-ft join`"
     if missing_nodes.is_stranded(replica, state):
         if state.roles:
             return "it cannot run again in this job"
@@ -117,7 +121,7 @@ def _next_restart(now: float, replica: Replica, policy: Policy, state: RunState)
         count = used(now, replica.restarts, level, budget, replica.progressed)
         if count < budget.restarts:
             return f"{description} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
-    spares = lending.with_loans(now, replica, state, policy).spares
+    spares = lending.with_loans(now, replica, state, policy).with_spares_for(replica).spares
     has_spare = replica.ever_joined and any(host not in state.unhealthy for host in spares)
     remedy = "a spare node replaces its node" if has_spare else "it is given up"
     return f"{remedy}: all restarts are used up"

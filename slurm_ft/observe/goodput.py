@@ -5,13 +5,14 @@
 `possible` is replicas x window, summed over the run's jobs. The first window opens at the run's first progress; the
 time before that is reported separately as startup. Later windows open when their job starts, because resuming is part
 of a restart's cost. Windows close at the last progress if the job succeeded or is still running, and otherwise at
-the job's last event.
+the job's last event. A replica does not count while it is vacant. All nodes of a joined job count from its start until
+it has left, as the replicas that they could hold.
 
 `useful` sums, over all replicas, the time that led up to commits whose work is in the model (work.py).
 `Goodput` describes the other categories. The segments of one replica (segments.py) never overlap and lie within a
 window, so the categories add up to `possible`. Goodput does not measure speed: if every step is slow, so is the median.
 
-`lost` and `away` are the cost of failures. What a stop, a time limit or a move has cost is `planned` instead.
+`lost` and `away` are the cost of failures. What a stop, a time limit, a move, a join or a leave has cost is `planned`.
 
 A step that is under way at a failure, a retry or a rejoin has stalled for as long as it exceeds the median, and that
 time is lost. A slow step at any other time is not a cost of failures.
@@ -59,7 +60,7 @@ class Goodput:
         shutdown: Seconds from the last progress to the end of a successful run, otherwise None.
         stalled: The part of `lost` in which healthy replicas waited because of a failure or a heal.
         planned: Time that stops, time limits, preemptions and moves took: the last checkpoint, the next start, and the
-            steps that were repeated.
+            steps that were repeated. It includes the start, the leave and the idle nodes of joined jobs.
     """
 
     basis: str
@@ -105,7 +106,7 @@ def measure(ledger: Ledger) -> Goodput:
     finished = 0.0
     previous = None
     for session, window, is_live in jobs:
-        possible += session.replicas * (window.end - window.start)
+        possible += _held(session, window)
         finished += _finished(session, window)
         counter.add_session(session, window, is_live, PlannedRestarts(session, previous, ledger.incidents.all))
         previous = session
@@ -176,6 +177,13 @@ def _window_end(session: SessionLedger, is_live: bool, basis: Basis) -> float:
 
 def _has_succeeded(session: SessionLedger) -> bool:
     return session.ended is not None and session.code == 0
+
+
+def _held(session: SessionLedger, window: Window) -> float:
+    """Returns the replica-seconds for which the session has held nodes, without the spares of the head's job."""
+    holdings = session.holdings
+    vacant = sum(holdings.vacant_seconds(replica, *window) for replica in range(session.replicas))
+    return session.replicas * (window.end - window.start) - vacant + holdings.idle_seconds(*window)
 
 
 def _finished(session: SessionLedger, window: Window) -> float:

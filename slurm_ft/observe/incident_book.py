@@ -120,7 +120,8 @@ class IncidentBook:
     | `interrupt_all`   | interrupted        | no                                                       |
     | `withdraw`        | it is deleted      | no                                                       |
 
-    A later job may still change the outcome to "healed", through `recover_inherited`.
+    A later job may still change the outcome to "healed", through `recover_inherited`. A joined job may `reopen` an
+    incident that was given up.
 
     Attributes:
         all: The incidents, in the order of their detection.
@@ -167,6 +168,17 @@ class IncidentBook:
         incident.is_stranded = False
         if outcome == "given up":
             self._still_counting.append(incident)
+
+    def reopen(self, replica: int) -> None:
+        """Continues the incident for which a replica was given up, if there is one."""
+        incident = self.latest.get(replica)
+        if incident is None or incident.outcome != "given up":
+            return
+        incident.outcome = "open"
+        incident.why = ""
+        incident.lacked_nodes = False
+        self._open[replica] = incident
+        self._still_counting = [other for other in self._still_counting if other is not incident]
 
     def close_at_commit(self, incident: Incident, t: float) -> None:
         """Closes an open incident as healed by a commit at `t`."""

@@ -69,6 +69,8 @@ class IncidentTracker:
             self._book.end_job(why, is_unfinished=event.data.get("code") == EXIT_TRY_AGAIN)
         elif event.kind is Kind.STOP_REQUESTED:
             self._replicas.withdraw_effects_of_stop(event, state)
+        elif event.kind is Kind.JOB_LEAVING and (job := state.jobs.get(str(event.data.get("job")))):
+            self._replicas.job_leaves(job, event, state)
         elif event.kind is Kind.HEAD_STARTED:
             self._failovers.head_started(event, t)
         self._failovers.track(event, state, votes, self._expects_progress)

@@ -32,6 +32,8 @@ LEFT_OUT = "left out"
 """The others have gone on without a stalled replica. If it is then restarted as hung, that incident replaces this."""
 ACTOR_FAILURE = "actor failed"
 """The cause of a failure that a Monarch program has reported."""
+JOB_LOST = "job lost"
+"""The replica's joined job was killed or cut off. Nothing is known against its nodes."""
 
 
 CAUSES = {
@@ -51,7 +53,7 @@ KNOWN_CAUSES = (
     *CAUSES, LEFT_OUT, "agent lost", "head lost", "evicted", "hang", "out of memory", "failed", "exit 1", "exit 2",
     "SIGABRT", "SIGBUS", "SIGFPE", "SIGHUP", "SIGILL", "SIGINT", "SIGKILL", "SIGSEGV", "SIGTERM",
 )  # fmt: skip
-"""The values of `Incident.cause`, except for unusual exit codes and signals, and for ACTOR_FAILURE."""
+"""The values of `Incident.cause`, except for unusual exit codes and signals, and for ACTOR_FAILURE and JOB_LOST."""
 
 OUTCOMES = {
     "open": "recovering",
@@ -117,6 +119,8 @@ class Incident:
         explanation: After a hang or a timeout, what the ranks were waiting for, if that is known.
         is_parked: Whether it is open, and the replica waits for a node.
         is_stranded: Whether it is parked for nodes that will not return, so that the run continues without it.
+        is_vacant: Whether it is parked without any nodes, and waits for a job to join.
+        new_job: The ID of the joined job whose nodes the replica has got for its restart, if any.
     """
 
     replica: int
@@ -148,6 +152,8 @@ class Incident:
     explanation: str = ""
     is_parked: bool = False
     is_stranded: bool = False
+    is_vacant: bool = False
+    new_job: str = ""
 
     @property
     def label(self) -> str:
@@ -184,6 +190,8 @@ class Incident:
     @property
     def restart_description(self) -> str:
         """The restart level, for display."""
+        if self.new_job:
+            return f"in job {self.new_job}"
         return RESTART_LEVELS.get(self.restart_level, self.restart_level)
 
     @property
@@ -199,7 +207,7 @@ class Incident:
         if self.is_stranded:
             return "cannot return in this job for lack of a node"
         if self.is_parked:
-            return "waiting for a node"
+            return "waiting for a job to join" if self.is_vacant else "waiting for a node"
         return "unresolved when its job ended" if self.needs_job else OUTCOMES[self.outcome]
 
     def record_stage(self, stage: str, t: float) -> None:

@@ -24,7 +24,8 @@ from slurm_ft.errors import EXIT_DONE, RunFailed, RunFolderError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import liveness, runs, text
+from slurm_ft.observe import joined_jobs, liveness, runs, text
+from slurm_ft.observe.joined_jobs import JoinedJobRow
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.runs import QUERY_TIMEOUT
@@ -187,8 +188,18 @@ def _was_submitted_to(paths: RunPaths, cluster: str) -> bool:
 
 
 def with_queue(paths: RunPaths, status: RunStatus, now: float, cluster: str = "") -> RunStatus:
-    """Like `with_queues`, for one run. `status` must have its jobs."""
-    return with_queues([(paths, status)], now, cluster)[0]
+    """Like `with_queues`, for one run, and also adds the jobs that wait to join it. `status` must have its jobs."""
+    status = with_queues([(paths, status)], now, cluster)[0]
+    if status.queue_error:
+        return status
+    return replace(status, joined_jobs=with_queued_joins(status.joined_jobs, cluster))
+
+
+def with_queued_joins(rows: Sequence[JoinedJobRow], cluster: str = "") -> tuple[JoinedJobRow, ...]:
+    """Adds the jobs that wait to join the run. Queries Slurm only if there may be any."""
+    client = SlurmClient(cluster=cluster or cluster_of(os.environ), timeout=QUERY_TIMEOUT)
+    queue = client.queue(joined_jobs.may_be_queued(rows))
+    return tuple(rows) if isinstance(queue, Unreachable) else joined_jobs.with_queued(rows, queue)
 
 
 def whole_run(paths: RunPaths, status: RunStatus, ledger: Ledger, cluster: str = "") -> RunStatus:

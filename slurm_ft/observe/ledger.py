@@ -174,6 +174,9 @@ class Ledger:
             session.code = self.state.ended
         elif notes.topic(event) is notes.Topic.RESUME:
             session.resume_notes.append(notes.text_of(event))
+        elif event.kind is Kind.JOB_LEAVING:
+            session.record_leave(self.state)
+        session.holdings.observe(event, self.state)
         votes: Sequence[Vote] = ()
         if event.kind is Kind.COMMITS:
             votes = self._record_commits(session, event)

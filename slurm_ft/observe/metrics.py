@@ -11,7 +11,7 @@ import contextlib
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -126,7 +126,7 @@ class RunMetrics:
             state = read_json(self._paths.state)
         run_status = self._read_status(now, status.from_state(state))
         alive = liveness.is_alive(self._paths, run_status, now)
-        yield from _of_run(run_status, alive, self._ledger.state.has_diverged)
+        yield from _of_run(run_status, alive, self._ledger)
         if job := self._missed_job(run_status, alive, now):
             labels = {"job_id": job.job_id, "state": job.state.name if job.state else "UNKNOWN"}
             yield Sample("slurm_ft_missed_job_info", labels, 1)
@@ -158,21 +158,32 @@ class RunMetrics:
         return runs.with_name(run_status, self._paths)
 
 
-def is_healthy(run_status: RunStatus, alive: bool | None, has_diverged: bool = False) -> bool:
+def is_healthy(
+    run_status: RunStatus, alive: bool | None, has_diverged: bool = False, excused: Collection[int] = ()
+) -> bool:
     """Returns whether all replicas train without warnings, or the run exited with code 0, a finite loss and one model.
 
-    `alive` comes from `liveness.is_alive`, and is None while the status is recent.
+    `alive` comes from `liveness.is_alive`, and is None while the status is recent. The `excused` replicas need not
+    train.
     """
     if run_status.ended is not None:
         return run_status.ended == 0 and not run_status.bad_loss and not has_diverged
-    replicas = all(status.color(row.state) == "good" for row in run_status.replicas)
+    expected = (row for row in run_status.replicas if row.id not in excused)
+    replicas = all(status.color(row.state) == "good" for row in expected)
     return alive is None and run_status.state() == "RUNNING" and replicas and not run_status.problems
 
 
-def _of_run(run_status: RunStatus, alive: bool | None, has_diverged: bool) -> Iterator[Sample]:
+def _vacant_as_planned(ledger: Ledger) -> set[int]:
+    """Returns the replicas that have no nodes although nothing has failed."""
+    failed = {incident.replica for incident in ledger.incidents.latest.values() if incident.outcome != "healed"}
+    return {replica.id for replica in ledger.state.replicas if replica.is_vacant} - failed
+
+
+def _of_run(run_status: RunStatus, alive: bool | None, ledger: Ledger) -> Iterator[Sample]:
     labels = {"name": run_status.name, "job_id": run_status.job_id, "cluster": run_status.cluster}
     yield Sample("slurm_ft_run_info", labels, 1)
-    yield Sample("slurm_ft_run_well", {}, is_healthy(run_status, alive, has_diverged))
+    is_well = is_healthy(run_status, alive, ledger.state.has_diverged, excused=_vacant_as_planned(ledger))
+    yield Sample("slurm_ft_run_well", {}, is_well)
     current = run_status.state(alive).partition(":")[0]
     yield from (Sample("slurm_ft_run_state", {"state": state}, state == current) for state in RUN_STATES)
     if run_status.t is not None:

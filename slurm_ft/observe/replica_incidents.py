@@ -2,6 +2,8 @@
 
 A restarted replica has recovered at the first commit of its new attempt. If that attempt joins no quorum, its first
 progress suffices. If it need not report progress, the start of its ranks does.
+
+The leave of a joined job is no incident. Its loss is one for each of its replicas, which ends as after a lost node.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from collections.abc import Sequence
 
 from slurm_ft.core import notes, root_cause
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.roles import ACTOR_FAILED, role_of
@@ -20,6 +23,7 @@ from slurm_ft.observe.incident_book import IncidentBook
 from slurm_ft.observe.incidents import (
     ACTOR_FAILURE,
     COMM_ABORT,
+    JOB_LOST,
     LEFT_OUT,
     Incident,
     Vote,
@@ -28,6 +32,8 @@ from slurm_ft.observe.run_incidents import Failovers
 
 INJECTION_WINDOW = 600.0
 """The first failure within this many seconds of an injected fault is attributed to that fault."""
+JOB_LOSS_WINDOW = 60.0
+"""A node that was found lost at most this many seconds before its job was lost with that job."""
 
 
 class _Injections:
@@ -64,7 +70,9 @@ def _record_restart(
 ) -> _Recovery:
     """Records an event of the replica of an open incident. Returns whether it shows a recovery."""
     data = event.data
-    if event.kind is Kind.HOST_REPLACED:
+    if event.kind is Kind.REPLICA_PLACED:
+        _record_placement(incident, event)
+    elif event.kind is Kind.HOST_REPLACED:
         has_own_node_returned = data.get("bad") == data.get("spare")
         incident.restart_level = "" if has_own_node_returned else SPARE
     elif event.kind is Kind.STEP_LAUNCHED and incident.restart_level != SPARE:
@@ -89,6 +97,14 @@ def _find_recovering_commit(incident: Incident, event: Event, votes: Sequence[Vo
         if incident.replica in vote.replicas and vote.commits.committed and vote.commits.began >= since:
             return vote.commits.began
     return None
+
+
+def _record_placement(incident: Incident, event: Event) -> None:
+    """Begins the recovery anew, because a restart on the old nodes has not completed it."""
+    incident.restart_level = SPARE
+    incident.new_job = str(event.data.get("job_id", ""))
+    incident.relaunched_attempt = None
+    incident.stages = {name: seconds for name, seconds in incident.stages.items() if name == "detected"}
 
 
 def _record_relaunch(incident: Incident, event: Event, t: float) -> None:
@@ -139,10 +155,23 @@ class ReplicaIncidents:
     def withdraw_effects_of_stop(self, event: Event, state: RunState) -> None:
         """Drops the incidents that a stop has caused. Slurm's SIGTERM may reach job steps before the head."""
         for incident in self._book.open_incidents():
+            if incident.failure is None or incident.injected:
+                continue
             is_recent = event.t - incident.failed < root_cause.STOP_WINDOW
-            is_effect = incident.failure is not None and _may_be_effect_of_stop(incident.failure, state)
-            if is_recent and is_effect and not incident.injected:
+            if is_recent and _may_be_effect_of_stop(incident.failure, state.replicas[incident.replica], state):
                 self._book.withdraw(incident)
+
+    def job_leaves(self, job: JoinedJob, event: Event, state: RunState) -> None:
+        """Revises the incidents that were only the first signs of a joined job's end."""
+        if not job.is_lost:
+            self.withdraw_effects_of_stop(event, state)
+            return
+        for incident in self._book.open_incidents():
+            if _is_lost_with(job, incident, state, event.t):
+                incident.cause = JOB_LOST
+                incident.what = f"job {job.slurm_id} was lost"
+                incident.rank = None
+                incident.host = ""
 
     def track(
         self, previous: Replica, event: Event, state: RunState, t: float, votes: Sequence[Vote], expects_progress: bool
@@ -156,6 +185,8 @@ class ReplicaIncidents:
         if _is_injection(event):
             self._injections.record(replica.id, t)
 
+        if previous.state is State.FAILED and replica.state is State.PENDING:
+            self._book.reopen(replica.id)
         ongoing = self._book.find_open(replica.id)
         if ongoing is None:
             self._open_without_failure(replica, event, state, t)
@@ -175,6 +206,7 @@ class ReplicaIncidents:
         elif incident := self._book.find_open(replica.id):
             incident.is_parked = replica.state is State.PARKED
             incident.is_stranded = incident.is_parked and replica.is_stranded
+            incident.is_vacant = replica.is_vacant
 
     def _open_without_failure(self, replica: Replica, event: Event, state: RunState, t: float) -> None:
         """Opens an incident if the event reports a disturbance that the replica may survive without a restart."""
@@ -194,10 +226,11 @@ class ReplicaIncidents:
         """Opens an incident for a new failure, or updates that of a revised one. It is not older than `since`."""
         known = self._book.latest.get(replica.id)
         if known is not None and _is_revision(failure, known):
-            if not failure.launch:  # otherwise it has the same cause, and another try has failed
+            is_further_try = failure.launch  # it has the same cause
+            if not is_further_try and known.cause != JOB_LOST:
                 _set_cause(known, failure, event, replica, state)
             return
-        if _may_be_effect_of_stop(failure, state) and not event.data.get("injected"):
+        if _may_be_effect_of_stop(failure, replica, state) and not event.data.get("injected"):
             return
 
         self._end_superseded(replica.id, failure)
@@ -230,9 +263,23 @@ def _is_injection(event: Event) -> bool:
     return event.kind is Kind.INJECTED and not event.data.get("error")
 
 
-def _may_be_effect_of_stop(failure: Failure, state: RunState) -> bool:
+def _may_be_effect_of_stop(failure: Failure, replica: Replica, state: RunState) -> bool:
+    """Returns whether the stop of the run, or Slurm's SIGTERM to the replica's joined job, explains a failure."""
     is_stopped_from_outside = bool(state.stop) and not state.giving_up
-    return is_stopped_from_outside and root_cause.may_follow_stop(failure)
+    departure = state.departure_of(replica)
+    is_signaled = departure is not None and departure.is_signaled
+    return (is_stopped_from_outside or is_signaled) and root_cause.may_follow_stop(failure)
+
+
+def _is_lost_with(job: JoinedJob, incident: Incident, state: RunState, now: float) -> bool:
+    """Returns whether the loss of a job explains an open incident. Its replica may have taken a spare already."""
+    failure = incident.failure
+    if failure is None or now - incident.failed - incident.stages["detected"] > JOB_LOSS_WINDOW:
+        return False
+    if failure.lost_node:
+        return failure.lost_node in job.hosts
+    has_no_cause_of_its_own = failure.launch or root_cause.may_follow_stop(failure)
+    return has_no_cause_of_its_own and state.job_of(state.replicas[incident.replica]) is job
 
 
 def _aborted_communication(replica: Replica, event: Event, t: float) -> Incident:
@@ -251,7 +298,7 @@ def _is_revision(failure: Failure, incident: Incident) -> bool:
 
 def _outcome_of(replica: Replica) -> tuple[str, str]:
     """Returns the outcome of the incident of a replica that has reached a final state, and the reason for it."""
-    if replica.state is State.FAILED:
+    if replica.state is State.FAILED and not replica.is_vacant:  # a vacant one only ends with the run
         return "given up", replica.why
     if replica.state is State.DONE:
         return "healed", ""

@@ -18,7 +18,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import ledger, moves, results, runs, story, text, training, transfers
+from slurm_ft.observe import joined_jobs, ledger, moves, results, runs, story, text, training, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -146,12 +146,17 @@ class Report:
     @property
     def was_interrupted(self) -> bool:
         """Whether a failure, a move or a new job has interrupted the training. Only then is goodput worth showing."""
-        return self.training.has_failed or bool(self.moves) or self.sessions > 1
+        return self.training.has_failed or self._has_changed_nodes
 
     @property
     def has_planned_restarts(self) -> bool:
-        """Whether a stop, a time limit or a move has cost time, and the training has gone on."""
-        return self.goodput.planned > 0 and (bool(self.moves) or self.sessions > 1)
+        """Whether a stop, a time limit, a move or a joined job has cost time, and the training has gone on."""
+        return self.goodput.planned > 0 and self._has_changed_nodes
+
+    @property
+    def _has_changed_nodes(self) -> bool:
+        was_joined = any(job.nodes for job in self.status.joined_jobs)
+        return bool(self.moves) or self.sessions > 1 or was_joined
 
     @property
     def final_model(self) -> str | None:
@@ -261,7 +266,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += [text.clean(node.description) for node in report.nonfinite if node.description not in status.notes]
     columns = columns_for(status, COLUMNS)
     rows = [text.cells(columns, values(row, now)) for row in shown_rows(status)]
-    output += ["", *text.table(columns, rows, RIGHT), *job_lines(status, len(status.jobs)), ""]
+    all_jobs = job_lines(status, limit=max(len(status.jobs), len(status.joined_jobs)))
+    output += ["", *text.table(columns, rows, RIGHT), *all_jobs, ""]
     for job_id, notes in report.resumes:
         heading = f"at the start of job {text.clean(job_id)}:"  # it may have failed to resume
         output += [heading, *(f"  {text.clean(note)}" for note in notes), ""]
@@ -271,6 +277,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += results.jit_checkpoint_lines(report.jit_checkpoints, len(status.replicas) > 1)
     output += _goodput_lines(report)
     output += _time_lines(report)
+    output += joined_jobs.node_hours_lines(status.joined_jobs)
     output += _skipped_lines(report)
     if protection := training.protection_lines(report.training):
         output += ["", *protection]
@@ -420,6 +427,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "checkpoints": results.to_json(report.checkpoints),
             **whole_run_json(status, status.t or 0.0, alive),
             "jobs": jobs_json(status),
+            **joined_jobs.to_json(status.joined_jobs),
         },
         "training": training.to_json(_training(report, alive)),
         "replicas": [

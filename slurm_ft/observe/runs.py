@@ -154,6 +154,9 @@ def _search(run: str, known: list[Path]) -> Path | None:
     for folder in known:
         if run in _names(folder):
             return folder
+    for folder in known:
+        if by_job and run in _joined_ids(folder):
+            return folder
     return None
 
 
@@ -177,6 +180,16 @@ def _names(folder: Path) -> set[str]:
             value = read_json(path)
             names |= {str(value[key]) for key in ("name", "job_id", "task") if value.get(key) not in (None, "")}
     return names
+
+
+def _joined_ids(folder: Path) -> set[str]:
+    """Returns the IDs of the jobs that have asked to join the run. A local one has no job record."""
+    ids = set()
+    for path in lookup.glob(RunPaths(folder).joined_session("*").parent, "*.json"):
+        with contextlib.suppress(RunFolderError):
+            session = read_json(path)
+            ids.add(str(session.get("task") or session.get("job_id")))
+    return ids
 
 
 def _hint(run: str, known: list[Path], runs: Path) -> str:

@@ -25,7 +25,7 @@ class Window(NamedTuple):
 
 
 class PlannedRestarts:
-    """Tells the planned restarts of a job from its failures: stops, time limits, preemptions and moves.
+    """Tells the planned restarts of a job from its failures: stops, time limits, preemptions, moves, joins and leaves.
 
     `previous` is the job before it, and `incidents` are those of the run.
     """
@@ -42,8 +42,8 @@ class PlannedRestarts:
         }
 
     def has_ended(self, attempt: Attempt) -> bool:
-        """Returns whether a stop or a move has ended the attempt."""
-        return self._is_stopped(attempt) or (attempt.has_left_for_move and not self._has_failed(attempt))
+        """Returns whether a stop, a move or a leave has ended the attempt."""
+        return self._is_stopped(attempt) or (attempt.leaves_as_planned and not self._has_failed(attempt))
 
     def has_discarded(self, vote: Vote) -> bool:
         """Returns whether the job's stop is the reason if the model lacks work of this vote."""
@@ -52,14 +52,18 @@ class PlannedRestarts:
         return self._session.stopped is not None and vote.commits.ended >= self._session.stopped
 
     def downtime(self, window: Window, uptimes: Mapping[tuple[int, int], Window]) -> float:
-        """Returns the replica-seconds from the job's start, a move or the stop until the replica trains or fails.
+        """Returns the replica-seconds from the job's start, a move, a join or the stop until a replica trains or fails.
 
-        `uptimes` has the time that the segments of each attempt cover, by replica and attempt.
+        They include the idle nodes of joined jobs. `uptimes` has the time that the segments of each attempt cover, by
+        replica and attempt.
         """
-        down_since: dict[int, float] = {}  # by replica, while it is down as planned
-        if self._starts_as_planned:
-            down_since = dict.fromkeys(range(self._session.replicas), window.start)
-        seconds = 0.0
+        holdings = self._session.holdings
+        down_since = {  # by replica, while it is down as planned
+            replica: window.start
+            for replica in range(self._session.replicas)
+            if self._starts_as_planned or holdings.begins_vacant(replica)
+        }
+        seconds = holdings.idle_seconds(*window)
         for key, uptime in sorted(uptimes.items()):
             attempt = self._session.attempts[key]
             since = down_since.pop(attempt.replica, None)
@@ -70,9 +74,10 @@ class PlannedRestarts:
         return seconds + sum(self._until_failure(replica, since, window.end) for replica, since in down_since.items())
 
     def _until_failure(self, replica: int, start: float, end: float) -> float:
-        """Returns the seconds from `start` to `end`, or to the replica's first failure between them."""
+        """Returns the seconds from `start` to `end`, or to the replica's first failure, in which it has had nodes."""
         times = (incident.failed for incident in self._failures[replica] if incident.failed >= start)
-        return max(0.0, min(end, min(times, default=math.inf)) - start)
+        end = min(end, min(times, default=math.inf))
+        return max(0.0, end - start - self._session.holdings.vacant_seconds(replica, start, end))
 
     def _is_stopped(self, attempt: Attempt) -> bool:
         is_latest = attempt is self._session.running[attempt.replica]

@@ -8,6 +8,7 @@ from itertools import zip_longest
 from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.state import RANKS_RUN, RunState, State
+from slurm_ft.observe.holdings import Holdings
 from slurm_ft.observe.incidents import Vote
 
 
@@ -27,9 +28,9 @@ class Attempt:
     end: float | None = None
     succeeded: bool = False
     moved: bool = False
-    """A planned move has taken over all its work."""
-    has_left_for_move: bool = False
-    """A planned move has ended it, with or without its work."""
+    """It has paused for a planned move or a leave, so all its work is kept."""
+    leaves_as_planned: bool = False
+    """A planned move or the leave of its job ends it, with or without its work."""
     healed_at: set[int] = field(default_factory=set)
     """The sync steps in which it received a peer's state."""
     left_out: set[Vote] = field(default_factory=set)
@@ -148,6 +149,7 @@ class SessionLedger:
     retries_data: bool = False
     """Whether the batches of a failed step are trained again."""
     min_replicas: int = 1
+    holdings: Holdings = field(default_factory=Holdings)
 
     @property
     def last_progress(self) -> float | None:
@@ -176,6 +178,13 @@ class SessionLedger:
             self.attempts[key] = self.running[event.replica] = attempt
         return self.attempts.get(key)
 
+    def record_leave(self, state: RunState) -> None:
+        """Marks the attempts of the jobs that are leaving. Slurm's SIGTERM may have ended them already."""
+        for number, attempt in self.running.items():
+            job = state.job_of(state.replicas[number])
+            if job is not None and job.departure is not None and not job.is_lost:
+                attempt.leaves_as_planned = True
+
     def end_stopped_attempt(self, before: RunState, event: Event, after: RunState) -> None:
         """Ends the replica's attempt if its ranks stopped running with this event, for any reason."""
         assert event.replica is not None
@@ -190,8 +199,10 @@ class SessionLedger:
         attempt.succeeded = new.state is State.FINISHED
         move = after.moves.current
         if move and move.stopped and (move.replica, move.attempt) == (old.id, old.attempt):
-            attempt.has_left_for_move = True
+            attempt.leaves_as_planned = True
             attempt.moved = move.method is not Method.RESTART
+        elif old.paused_step is not None:
+            attempt.moved = True
         has_trained = bool(attempt.votes or attempt.samples)
         if attempt.moved and has_trained:  # the pause is downtime, not lost work
             attempt.end = attempt.newest

@@ -19,7 +19,8 @@ from slurm_ft.core.roles import role_of
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN, RunFolderError, UsageError
-from slurm_ft.observe import text
+from slurm_ft.observe import joined_jobs, text
+from slurm_ft.observe.joined_jobs import JoinedJobRow
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.reasons import explain_pending
@@ -144,6 +145,7 @@ class RunStatus:
         never_ran: Whether that query shows that all submitted jobs have ended without starting the run.
         is_mesh: Whether the run is a mesh that its own program supervises. Only set together with `jobs`.
         missed: The job that was to continue the run, if the query for `queued` shows that it has not.
+        joined_jobs: The further jobs that have joined the run, or were refused. Only set together with `jobs`.
     """
 
     t: float | None
@@ -166,6 +168,7 @@ class RunStatus:
     never_ran: bool = False
     is_mesh: bool = False
     missed: MissedJob | None = None
+    joined_jobs: tuple[JoinedJobRow, ...] = ()
 
     @property
     def roles(self) -> tuple[str, ...]:
@@ -336,7 +339,8 @@ def with_jobs(status: RunStatus, ledger: Ledger) -> RunStatus:
         )
         jobs.append(row)
         previous_end = end
-    return replace(status, jobs=tuple(jobs), is_mesh=ledger.state.is_mesh)
+    joined = joined_jobs.keep_queued(joined_jobs.rows_of(ledger, status.t), status.joined_jobs)
+    return replace(status, jobs=tuple(jobs), joined_jobs=joined, is_mesh=ledger.state.is_mesh)
 
 
 def _row_of(replica: Replica, ledger: Ledger, reason: str) -> ReplicaRow:
@@ -474,9 +478,10 @@ def job_cells(status: RunStatus) -> list[list[str]]:
 
 
 def job_lines(status: RunStatus, limit: int = RECENT_JOBS) -> list[str]:
-    """Returns a blank line and the table of the last `limit` of `job_cells`, if any."""
+    """Returns the tables of the last `limit` of `job_cells` and of the joined jobs, each after a blank line."""
     rows = job_cells(status)[-limit:]
-    return ["", *text.table(JOB_COLUMNS, rows, ("WAITED", "ELAPSED", "RESTARTS"))] if rows else []
+    own = ["", *text.table(JOB_COLUMNS, rows, ("WAITED", "ELAPSED", "RESTARTS"))] if rows else []
+    return own + joined_jobs.lines(status.joined_jobs, limit)
 
 
 def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
@@ -591,6 +596,7 @@ def to_json(status: RunStatus, now: float, alive: bool | None = None, folder: st
             "weights_equal_at": status.weights_equal_at,
             **whole_run_json(status, now, alive),
             "jobs": jobs_json(status),
+            **joined_jobs.to_json(status.joined_jobs),
         },
         "replicas": [row_json(row) for row in status.replicas],
     }

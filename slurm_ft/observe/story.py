@@ -195,12 +195,13 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "parked": incident.is_parked,
         "stranded": incident.is_stranded,
         "recovered_in": incident.recovered_in,
+        "new_job": incident.new_job,
         "survivor_commits": incident.survivor_commits,
         "survivor_lost_steps": incident.lost,
         "log": incident.log,
         "traceback": incident.traceback,
     }
-    for optional in ("role", "explanation", "parked", "stranded", "recovered_in"):
+    for optional in ("role", "explanation", "parked", "stranded", "recovered_in", "new_job"):
         if not fields[optional]:
             del fields[optional]
     return fields

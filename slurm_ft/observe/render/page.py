@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from slurm_ft.core.roles import with_role
 from slurm_ft.errors import EXIT_TRY_AGAIN, STOP_CODES
-from slurm_ft.observe import liveness, report, results, story, text, training
+from slurm_ft.observe import joined_jobs, liveness, report, results, story, text, training
+from slurm_ft.observe.event_text import count_replicas
 from slurm_ft.observe.incidents import FAILOVER_STAGES, STAGES, Incident
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import Ledger, read
@@ -255,7 +256,7 @@ def failure_cost(data: Report) -> Answer:
 
 
 def planned_cost(data: Report) -> Answer:
-    return _cost("What did planned restarts cost?", data, data.goodput.planned, PARTS["planned"])
+    return _cost("What did planned restarts cost?", data, data.goodput.planned, _describe_part("planned", data))
 
 
 def _cost(question: str, data: Report, seconds: float, cause: str) -> Answer:
@@ -274,6 +275,12 @@ PARTS = {
     "away": "restarts after failures",
     "planned": "stops, time limits, preemptions and moves",
 }
+
+
+def _describe_part(name: str, data: Report) -> str:
+    if name == "planned" and data.status.joined_jobs:
+        return f"{PARTS[name]}, and the starts and leaves of joined jobs"
+    return PARTS[name]
 
 
 def of_run(paths: RunPaths) -> str:
@@ -307,6 +314,8 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "state": shown_state(status, alive),
         "job_columns": JOB_COLUMNS,
         "jobs": job_cells(status)[-MAX_INCIDENTS:],
+        "joined_columns": joined_jobs.COLUMNS,
+        "joined_jobs": joined_jobs.cells(status.joined_jobs[-MAX_INCIDENTS:]),
         "waited": span(total_waited(status)),
         "about": _subtitle(status, now, alive),
         "results": results.lines(data.checkpoints),
@@ -338,7 +347,8 @@ def _subtitle(status: RunStatus, now: float, alive: bool | None) -> str:
     hosts = len({host for row in status.replicas for host in row.hosts})
     parts = [f"job {(status.queued or status).job_id}" if status.job_id else ""]
     if status.replicas:
-        replicas = f"{len(status.replicas)} replicas on " if len(status.replicas) > 1 else ""
+        with_nodes = sum(bool(row.hosts) for row in status.replicas)
+        replicas = f"{count_replicas(with_nodes, len(status.replicas))} on " if len(status.replicas) > 1 else ""
         parts.append(replicas + text.plural(hosts, "node"))
     if status.started is not None:
         parts += [f"started {utc_time(status.started)}", f"elapsed {span(total_elapsed(status, now, alive) or 0.0)}"]
@@ -361,7 +371,7 @@ def _shares(data: Report) -> list[tuple[str, float, str, str]]:
         return []
     applies = {"finished": len(data.status.replicas) > 1, "planned": goodput.planned > 0}
     parts = ((name, getattr(goodput, name)) for name in report.SHARES if applies.get(name, True))
-    return [(name, 100 * value / goodput.possible, span(value), PARTS[name]) for name, value in parts]
+    return [(name, 100 * value / goodput.possible, span(value), _describe_part(name, data)) for name, value in parts]
 
 
 def _worst(rows: Sequence[ReplicaRow], failures: Mapping[int, int]) -> list[ReplicaRow]:

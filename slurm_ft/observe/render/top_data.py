@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from slurm_ft.core.events import Event
 from slurm_ft.errors import RunFolderError
-from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, story, training
+from slurm_ft.observe import explain, joined_jobs, ledger, liveness, policy, runs, status, story, training
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.jobs import QUERY_INTERVAL, describe_job, job_of, with_queue
@@ -109,6 +109,7 @@ class Watch:
             stale = liveness.stale_warning(self.paths, run_status, now, alive)
             summary = training.summarize(self._ledger, run_status, alive)
             is_dead = run_status.state(alive) == "DEAD"
+            further_jobs = joined_jobs.summary_lines(run_status.joined_jobs)
             return View(
                 now=now,
                 status=run_status,
@@ -122,7 +123,7 @@ class Watch:
                 incidents=tuple(
                     story.as_shown(each, is_dead) for each in self._ledger.incidents.all[-SHOWN_INCIDENTS:]
                 ),
-                notes=tuple(filter(None, (self._queue, stale, *run_status.problems))),
+                notes=tuple(filter(None, (self._queue, stale, *run_status.problems, *further_jobs))),
             )
 
     def _tokens_per_step(self, run_status: RunStatus) -> float:
@@ -160,7 +161,8 @@ class Watch:
         is_settled = run_status.ended is None or not liveness.is_held(self.paths, now)
         if (has_changed and is_settled) or now - self._queried_at >= QUERY_INTERVAL:
             self._query_slurm(run_status, now)
-        return replace(run_status, queued=self._queried.queued, missed=self._queried.missed)
+        joined = joined_jobs.keep_queued(run_status.joined_jobs, self._queried.joined_jobs)
+        return replace(run_status, queued=self._queried.queued, missed=self._queried.missed, joined_jobs=joined)
 
     def _query_slurm(self, run_status: RunStatus, now: float) -> None:
         """Updates the job's remaining time or pending reason."""

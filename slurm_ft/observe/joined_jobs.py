@@ -1,0 +1,174 @@
+"""The jobs that have joined a run, were refused or are waiting to join, as rows, table and JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from slurm_ft.core.events import Event
+from slurm_ft.core.ranges import to_ranges
+from slurm_ft.core.state import RunState
+from slurm_ft.observe import text
+from slurm_ft.observe.holdings import Stay
+from slurm_ft.observe.job_text import describe_refusal
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.slurm.reasons import explain_pending
+from slurm_ft.slurm.views import QueuedJob
+
+COLUMNS = ("JOINED_JOB", "STATE", "HOSTS", "REPLICAS", "STARTED", "ELAPSED", "REASON")
+
+JOINED = "JOINED"
+LEAVING = "LEAVING"
+LEFT = "LEFT"
+LOST = "LOST"
+ENDED = "ENDED"
+REFUSED = "REFUSED"
+QUEUED = "QUEUED"
+IN_RUN = (JOINED, LEAVING)
+
+
+@dataclass(frozen=True)
+class JoinedJobRow:
+    """One stay of a job in a run whose head is in another job. A requeued job has a row for each.
+
+    Attributes:
+        job_id: The job's ID.
+        state: `JOINED`, `LEAVING`, `LEFT`, `LOST`, `ENDED` (with the head's job), `REFUSED` or `QUEUED`.
+        reason: Why it is in this state, for display.
+        hosts: The nodes that it has given to the run.
+        replicas: The replicas that it runs or, once it is gone, has run.
+        nodes: How many nodes it holds.
+        started: Since when it has held them for the run, as a Unix time.
+        elapsed: Seconds from then to its end or the last update, or None if it has not joined.
+        ends: Its time limit, as a Unix time.
+    """
+
+    job_id: str
+    state: str
+    reason: str = ""
+    hosts: tuple[str, ...] = ()
+    replicas: tuple[int, ...] = ()
+    nodes: int = 0
+    started: float | None = None
+    elapsed: float | None = None
+    ends: float | None = None
+
+
+def rows_of(ledger: Ledger, updated: float | None = None) -> tuple[JoinedJobRow, ...]:
+    """Returns the rows of all sessions, oldest first. `updated` is a time at which the latest was still running."""
+    rows = []
+    for session in ledger.sessions:
+        is_open = session is ledger.sessions[-1] and session.ended is None
+        end = max(session.last, updated or 0.0) if is_open else session.last
+        rows += [_of_stay(stay, end, ledger.state if is_open else None) for stay in session.holdings.stays.values()]
+        rows += map(_of_refusal, session.holdings.refusals)
+    return tuple(sorted(rows, key=lambda row: row.started or 0.0))
+
+
+def _of_stay(stay: Stay, end: float, state: RunState | None) -> JoinedJobRow:
+    """`end` is the last moment of the stay's session, and `state` is None if that is over."""
+    job = stay.job
+    why = job.departure.why.partition(": ")[2] if job.departure else ""  # without the job's name
+    row = JoinedJobRow(
+        job_id=job.slurm_id,
+        state=LOST if job.is_lost else LEFT,
+        reason=why,
+        hosts=job.hosts,
+        replicas=tuple(sorted(stay.replicas)),
+        nodes=stay.nodes,
+        started=stay.started,
+        elapsed=(job.left or end) - stay.started,
+        ends=job.ends,
+    )
+    if job.left is not None or job.is_lost:
+        return row
+    if state is None:
+        return replace(row, state=ENDED, reason=why or "the run has ended in the head's job")
+    replicas = tuple(replica.id for replica in state.replicas if state.job_of(replica) == job)
+    if job.departure is not None:
+        return replace(row, state=LEAVING, replicas=replicas)
+    limit = f"its time limit is at {text.utc_time(job.ends)}" if job.ends else ""
+    return replace(row, state=JOINED, reason=limit, replicas=replicas)
+
+
+def _of_refusal(event: Event) -> JoinedJobRow:
+    return JoinedJobRow(str(event.data.get("job_id", "?")), REFUSED, describe_refusal(event.data), started=event.t)
+
+
+def may_be_queued(rows: Sequence[JoinedJobRow]) -> list[str]:
+    """Returns the Slurm jobs that have had a stay and are not in the run now. Only Slurm knows if they will be back."""
+    gone = {row.job_id: row.state in (LEFT, LOST, ENDED) for row in rows}  # the last row counts
+    return [job for job, is_gone in gone.items() if is_gone and is_slurm_job(job)]
+
+
+def is_slurm_job(job_id: str) -> bool:
+    return not job_id.startswith("L")
+
+
+def with_queued(rows: Sequence[JoinedJobRow], queue: Mapping[str, QueuedJob]) -> tuple[JoinedJobRow, ...]:
+    """Adds a row for each job that was requeued after its stay, and is waiting."""
+    listed = (queue[job] for job in may_be_queued(rows) if job in queue)
+    return *rows, *(_of_queued(job) for job in listed if _is_requeued(job))
+
+
+def keep_queued(rows: Sequence[JoinedJobRow], queried: Sequence[JoinedJobRow]) -> tuple[JoinedJobRow, ...]:
+    """Adds the waiting jobs among the rows of an earlier query, unless they have joined since."""
+    away = may_be_queued(rows)
+    return *rows, *(row for row in queried if row.state == QUEUED and row.job_id in away)
+
+
+def _is_requeued(job: QueuedJob) -> bool:
+    # It is COMPLETING at first. An unrelated job may have got its ID, so the state is not enough.
+    state = job.state
+    return job.requeues > 0 and not (state.state.running or state.state.final or state.cancelled)
+
+
+def _of_queued(job: QueuedJob) -> JoinedJobRow:
+    why = "Slurm is cleaning up its last nodes" if job.state.is_ending else explain_pending(job.reason, job.job_id)
+    start = f"; expected start: {text.utc_time(job.expected_start)}" if job.expected_start else ""
+    return JoinedJobRow(job.job_id, QUEUED, f"{why}{start}")
+
+
+def cells(rows: Sequence[JoinedJobRow]) -> list[list[str]]:
+    """Returns the COLUMNS of each row."""
+    return [
+        [
+            row.job_id,
+            row.state,
+            text.hostlist(row.hosts),
+            to_ranges(row.replicas) or text.NOTHING,
+            text.NOTHING if row.started is None else text.utc_time(row.started),
+            text.elapsed(row.elapsed),
+            row.reason or text.NOTHING,
+        ]
+        for row in rows
+    ]
+
+
+def lines(rows: Sequence[JoinedJobRow], recent: int) -> list[str]:
+    """Returns a blank line and the table, if there are rows. Of the jobs that are gone, it has the `recent` ones."""
+    gone = [row for row in rows if row.state not in (*IN_RUN, QUEUED)]
+    hidden = gone[: max(0, len(gone) - recent)]
+    shown = [row for row in rows if row not in hidden]
+    return ["", *text.table(COLUMNS, cells(shown), ("ELAPSED",))] if shown else []
+
+
+def node_hours_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
+    hours = sum(row.nodes * (row.elapsed or 0.0) for row in rows) / 3600
+    return [f"joined jobs held {hours:.2f} node hours"] if hours else []
+
+
+def summary_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
+    """Returns one line on the jobs that are in the run or are waiting to join it, for views without the table."""
+    current = [f"{row.job_id} ({row.state.lower()})" for row in rows if row.state in (*IN_RUN, QUEUED)]
+    return [f"further jobs: {', '.join(current)}"] if current else []
+
+
+def to_json(rows: Sequence[JoinedJobRow]) -> dict[str, Any]:
+    """Returns the key `joined_jobs`, which only a run with such jobs has."""
+    jobs = [
+        vars(row) | {"started": text.iso(row.started), "elapsed": text.rounded(row.elapsed), "ends": text.iso(row.ends)}
+        for row in rows
+    ]
+    return {"joined_jobs": jobs} if jobs else {}

@@ -233,7 +233,9 @@ class Run:
             queued = None if code is None else run_status.queued
             run_status = replace(run_status, job_id=self._job_id, queued=queued)
         if code is not None and not control.pending_job(self.paths, run_status):
-            return f"the run already ended with exit code {code}"
+            ended = f"the run already ended with exit code {code}"
+            plan = cancellation.queued_joins(self.paths, self._cluster)
+            return f"{ended}; {cancellation.cancel(self.paths, plan, self._cluster)}" if plan.jobs else ended
         plan = cancellation.plan_cancel(self.paths, run_status, self._cluster)
         return cancellation.cancel(self.paths, plan, self._cluster)
 

@@ -37,6 +37,7 @@ COMMANDS = {
     "export": "Convert a checkpoint of titan to a model for transformers.",
     "replace": "Move a node's ranks to a spare node.",
     "join": "Give this job's nodes to a running training.",
+    "leave": "Make a joined job leave its run after a commit.",
     "nodes": "Show failures by node and cause, and name the nodes to drain.",
     "check": "Run node health checks.",
     "stop": "Stop a run gracefully, saving a checkpoint first.",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.cli.stop import cancel_jobs
 from slurm_ft.control import cancellation
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
@@ -16,9 +17,10 @@ from slurm_ft.util import lookup
 @common.run_argument
 @common.dry_run_option
 def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
-    """Cancel a run now: scancel its Slurm job and any chained jobs, or send SIGTERM to a local run.
+    """Cancel a run now: scancel its Slurm job and any chained or joined jobs, or send SIGTERM to a local run.
 
     A local run gives its ranks `--save-within` (60 s) to save. To be sure of a checkpoint, use `slurm-ft stop`.
+    The ID of a joined job also names the whole run. To end only that job, use `slurm-ft leave`.
     """
     paths = runs.find(run, runs_folder)
     common.warn(array_warning(run, paths))
@@ -27,6 +29,7 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         if lookup.exists(paths.mesh) and (job := running_job(paths, status)):  # it may have other meshes
             common.print_message(f"its job still holds the nodes; `scancel {job}` ends it")
+        cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)
         return
     if status.never_ran:
         common.print_message(f"run {paths.root.name} never started, and job {job_of(paths, status)} has already ended")

@@ -25,7 +25,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     """Stop a run gracefully: ranks save a checkpoint if they support it, then receive SIGTERM.
 
     Waits while the ranks make progress toward the checkpoint, and says whether it was saved. `slurm-ft cancel` ends the
-    wait. The run's queued jobs have nothing to save, so they are cancelled.
+    wait. The run's queued jobs have nothing to save, so they are cancelled. Joined jobs end with the run.
 
     Anyone with write access to the run folder can stop a running job with `touch stop` there.
     """
@@ -57,6 +57,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     common.print_message(f"requested a stop of run {paths.root.name}")
     if not no_wait:
         _await_end(paths, status)
+        cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)  # one may have requeued itself meanwhile
 
 
 def _cancel_queued(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
@@ -70,10 +71,14 @@ def _cancel_queued(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
 def _cancel_other_jobs(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
     """Cancels the run's jobs other than the current one, because they would start it again."""
     current = control.pending_job(paths, status) or job_of(paths, status)
-    others = other_jobs(paths, status, current)
-    if not others:
+    cancel_jobs(paths, cancellation.Cancellation(other_jobs(paths, status, current)), dry_run)
+    cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)
+
+
+def cancel_jobs(paths: RunPaths, plan: cancellation.Cancellation, dry_run: bool) -> None:
+    """Cancels the jobs of `plan`, if it has any."""
+    if not plan.jobs:
         return
-    plan = cancellation.Cancellation(others)
     if dry_run:
         click.echo(plan)
     else:

@@ -8,6 +8,7 @@ import shlex
 import signal
 import socket
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,8 +16,9 @@ from slurm_ft.control import commands as control
 from slurm_ft.errors import RunFailed, TryAgain, UsageError
 from slurm_ft.head import requeue
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import liveness
-from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs
+from slurm_ft.observe import joined_jobs, liveness
+from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs, with_queued_joins
+from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.lease import Claim, held_by_process
 from slurm_ft.run_folder.paths import RunPaths
@@ -77,7 +79,20 @@ def _jobs_to_cancel(paths: RunPaths, status: RunStatus, cluster: str) -> tuple[s
         raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
     # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
     chain = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
-    return other_jobs(paths, status, job, cluster) + chain
+    # Joined jobs come last: the run would try to go on without them.
+    joined = _joined_jobs(paths, (*joined_jobs.IN_RUN, joined_jobs.QUEUED), cluster)
+    return other_jobs(paths, status, job, cluster) + chain + joined
+
+
+def _joined_jobs(paths: RunPaths, states: Collection[str], cluster: str) -> tuple[str, ...]:
+    rows = with_queued_joins(joined_jobs.rows_of(ledger_of(paths)), cluster)
+    jobs = dict.fromkeys(row.job_id for row in rows if row.state in states)
+    return tuple(filter(joined_jobs.is_slurm_job, jobs))
+
+
+def queued_joins(paths: RunPaths, cluster: str = "") -> Cancellation:
+    """Returns the cancellation of the jobs that wait to join the run. A running one ends with the run by itself."""
+    return Cancellation(_joined_jobs(paths, (joined_jobs.QUEUED,), cluster))
 
 
 def _local_head(paths: RunPaths, holder: Claim | None) -> int:

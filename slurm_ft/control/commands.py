@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.errors import RunFailed, RunFolderError, UsageError
 from slurm_ft.faults.kinds import NEEDS_COLLECTIVES
 from slurm_ft.head import requeue
@@ -185,6 +186,10 @@ def jobs_to_stop(paths: RunPaths, status: RunStatus) -> list[str]:
 
 def request_save(paths: RunPaths) -> None:
     _write_request(paths.save)
+
+
+def request_leave(paths: RunPaths, job: JoinedJob) -> None:
+    _write_request(paths.leave_request(job.id))
 
 
 def _write_request(path: Path, content: str = "") -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from functools import partial
 
@@ -10,10 +9,8 @@ import click
 
 from slurm_ft import env
 from slurm_ft.cli import common
-from slurm_ft.errors import RunFolderError
 from slurm_ft.join import stay
 from slurm_ft.observe import runs
-from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import is_secondary_task
 from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
 
@@ -31,24 +28,10 @@ def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeu
     """
     if not run:
         raise click.UsageError("name the run to join")
+    if is_secondary_task(os.environ):  # behind srun, the first task gives all nodes
+        return
     if "SLURM_JOB_ID" in os.environ and env.LINES not in os.environ:
         os.environ.update(submit_variables(fetch_job_script(os.environ)))
     for name, value in common.current_settings().variables().items():
         os.environ.setdefault(name, value)
-    if is_secondary_task(os.environ):
-        raise click.UsageError("call `slurm-ft join` once, without srun in front")
-    missing = list[RunFolderError]()
-    stay.join(stay.JoinRequest(partial(_find, run, runs_folder, missing), nodes, not no_requeue))
-    if missing:
-        raise missing[0]
-
-
-def _find(run: str, runs_folder: str, missing: list[RunFolderError]) -> RunPaths | None:
-    """Returns the run, or None while it may yet be created. `missing` then has the error."""
-    missing.clear()
-    with contextlib.suppress(OSError):
-        try:
-            return runs.find(run, runs_folder)
-        except RunFolderError as error:
-            missing.append(error)
-    return None
+    stay.join(stay.JoinRequest(partial(runs.find, run, runs_folder), nodes, not no_requeue))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import KeysView
+from collections.abc import Collection, KeysView
 from dataclasses import dataclass
 from enum import Enum
 
@@ -140,15 +140,19 @@ class AgentRegistry:
         silences = ((name, agent, now - agent.quiet_until) for name, agent in self._agents.items())
         return [(name, agent, silence) for name, agent, silence in silences if silence > longer_than]
 
-    def half_are_responsive(self, now: float, within: float, own_host: str) -> bool:
+    def half_are_responsive(self, now: float, within: float, own_host: str, joined: Collection[str] = ()) -> bool:
         """Returns whether at most half of the agents have been silent for more than `within` seconds.
 
         Agents on `own_host` count as responsive, because no partition can separate them from the controller.
         So do those that have left a job step which is ending, or its last silent agent would outvote the head.
+        Those on the nodes of `joined` jobs do not count: they elect no head, and often end all at once.
         """
-        silent = sum(agent.host != own_host for _, agent, _ in self.silent(now, within))
+        silent = sum(agent.host != own_host and agent.host not in joined for _, agent, _ in self.silent(now, within))
+        if not silent:
+            return True
+        voters = sum(agent.host not in joined for agent in self._agents.values())
         departed = sum(count for replica, count in self._departed.items() if self._names[replica])
-        return 2 * silent <= len(self._agents) + departed
+        return 2 * silent <= voters + departed
 
     def mark_departed(self, name: bytes) -> None:
         self._departed[self._agents[name].replica] += 1

@@ -15,7 +15,7 @@ from slurm_ft import env
 from slurm_ft.core.job_decisions import Refusal
 from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import LaunchError, SlurmFTError, UsageError
+from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.head import print_status
 from slurm_ft.head.requeue import FINISHED, RetryBudget
 from slurm_ft.head.session import export_session
@@ -36,7 +36,9 @@ from slurm_ft.util.storage import retry
 
 START_TIMEOUT = 90.0
 """Seconds for which a job waits for a run without a head, whose job may have started at the same time."""
-POLL_INTERVAL = 0.5
+POLL_INTERVAL = 0.25
+SEARCH_INTERVAL = 3.0
+"""Seconds between searches for the run, each of which may query Slurm."""
 
 
 @dataclass(frozen=True)
@@ -44,13 +46,13 @@ class JoinRequest:
     """What the user has asked for.
 
     Attributes:
-        find_run: Returns the run's folder, or None while it does not exist.
+        find_run: Returns the run's folder. Raises RunFolderError while it does not exist.
         nodes: How many nodes join a local run. The default is those of one replica.
         requeues: Whether the job requeues itself after its time limit or a preemption.
         command: The program that this job's script would run, if it names one.
     """
 
-    find_run: Callable[[], RunPaths | None]
+    find_run: Callable[[], RunPaths]
     nodes: int | None = None
     requeues: bool = True
     command: Sequence[str] = ()
@@ -59,10 +61,12 @@ class JoinRequest:
 def join(request: JoinRequest) -> Outcome:
     """Serves a run until this job may end. Raises UsageError if it does not fit."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
+    since = time.monotonic()
+    paths = _wait_for_folder(request.find_run, since + START_TIMEOUT)
+    fit.check_owner(paths)
     while True:
-        since = time.monotonic()
-        paths, why_not = _wait_for_head(request.find_run)
-        if paths is None:
+        if why_not := _wait_for_head(paths, since + START_TIMEOUT):
+            print_status(why_not)
             return Outcome(why_not)
         candidate = _prepare(paths, request, since)
         try:
@@ -76,6 +80,7 @@ def join(request: JoinRequest) -> Outcome:
         if not outcome.may_rejoin:
             break
         print_status(f"{outcome.why}; joining again")
+        since = time.monotonic()
 
     was_cut_short = outcome.cause in (LeaveCause.TIME_LIMIT, LeaveCause.PREEMPTED)
     wants_requeue = request.requeues and backend_of(candidate.spec.cluster).can_requeue
@@ -89,29 +94,31 @@ async def _serve(candidate: Candidate) -> Outcome:
     return await JobService(candidate, print_status).run()
 
 
-def _wait_for_head(find_run: Callable[[], RunPaths | None]) -> tuple[RunPaths | None, str]:
-    """Returns the run once a controller renews its lease. Otherwise it returns why there is no run to join."""
-    deadline = time.monotonic() + START_TIMEOUT
-    paths = None
+def _wait_for_folder(find_run: Callable[[], RunPaths], deadline: float) -> RunPaths:
+    """Returns the run, whose job may yet have to create it. Raises RunFolderError if it has not by `deadline`."""
+    with contextlib.suppress(RunFolderError):
+        return find_run()
+    print_status(f"the run does not exist yet; waiting for up to {START_TIMEOUT:.0f} s")
+    while time.monotonic() < deadline:
+        time.sleep(SEARCH_INTERVAL)
+        with contextlib.suppress(RunFolderError):
+            return find_run()
+    return find_run()
+
+
+def _wait_for_head(paths: RunPaths, deadline: float) -> str | None:
+    """Waits until a controller renews the run's lease. Returns why none will, or None."""
     previous = None
     while time.monotonic() < deadline:
-        paths = paths or find_run()
-        if paths is not None:
-            fit.check_owner(paths)
-            claim = leases.newest_if_readable(paths.lease)
-            if claim is not None and claim.ended in FINISHED:
-                return None, _say(f"the run has ended, with exit code {claim.ended}")
-            has_controller = claim is not None and claim.ended is None and claim.beat >= leases.CONTROLLER_BEAT_OFFSET
-            if has_controller and previous is not None and claim != previous:
-                return paths, ""
-            previous = claim
+        claim = leases.newest_if_readable(paths.lease) or leases.Claim(0)
+        if claim.ended in FINISHED:
+            return f"the run has ended, with exit code {claim.ended}"
+        has_controller = claim.ended is None and claim.beat >= leases.CONTROLLER_BEAT_OFFSET
+        if has_controller and previous not in (None, claim):
+            return None
+        previous = claim
         time.sleep(POLL_INTERVAL)
-    return None, _say(f"the run has not been running for {START_TIMEOUT:.0f} s, so this job ends")
-
-
-def _say(message: str) -> str:
-    print_status(message)
-    return message
+    return f"the run has not been running for {START_TIMEOUT:.0f} s, so this job ends"
 
 
 def _prepare(paths: RunPaths, request: JoinRequest, since: float) -> Candidate:

@@ -98,7 +98,10 @@ class LivenessMonitor:
         """Returns whether at least half of the agents are responsive. If not, this node may be partitioned."""
         if backend_of(self._spec.cluster).is_one_machine:
             return True
-        return self._agents.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
+        return self._half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW)
+
+    def _half_are_responsive(self, now: float, within: float) -> bool:
+        return self._agents.half_are_responsive(now, within, self.head_host, self._supervisor.state.host_jobs)
 
     def check(self, now: float) -> None:
         """Gives up the agents that have been silent for too long, and probes the nodes of other silent ones."""
@@ -106,7 +109,7 @@ class LivenessMonitor:
         agent_timeout = policy.agent_timeout
         if not self.is_connected():  # if this node is the partitioned one, the agents need time to elect a new head
             agent_timeout += 2 * policy.head_timeout
-        if self._can_probe and not self._agents.half_are_responsive(now, PROBE_AFTER, self.head_host):
+        if self._can_probe and not self._half_are_responsive(now, PROBE_AFTER):
             self._isolated_at = now
         # When this node's network returns, the agents reconnect one by one.
         isolated = now - self._isolated_at < RECONNECT_TIMEOUT

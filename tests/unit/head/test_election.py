@@ -116,6 +116,7 @@ def test_controller_needs_half_of_its_agents_to_be_responsive() -> None:
     agents.add(b"4", AgentRecord(4, 1, 0, "node6", 50.0))
     assert not agents.half_are_responsive(100.0, 4.0, "node1")
     assert agents.half_are_responsive(100.0, 4.0, "node6")  # the controller's own node cannot be partitioned
+    assert agents.half_are_responsive(100.0, 4.0, "node1", joined={"node5", "node6"})
 
 
 def test_agent_renews_its_claim_until_the_head_has_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

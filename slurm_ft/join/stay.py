@@ -16,7 +16,7 @@ from slurm_ft.core.job_decisions import Refusal
 from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, UsageError
-from slurm_ft.head.head import print_status
+from slurm_ft.head.head import CONTROLLER_START_TIMEOUT, print_status
 from slurm_ft.head.requeue import FINISHED, RetryBudget
 from slurm_ft.head.session import export_session
 from slurm_ft.join import fit
@@ -65,7 +65,8 @@ def join(request: JoinRequest) -> Outcome:
     paths = _wait_for_folder(request.find_run, since + START_TIMEOUT)
     fit.check_owner(paths)
     while True:
-        if why_not := _wait_for_head(paths, since + START_TIMEOUT):
+        deadline = max(since + START_TIMEOUT, time.monotonic() + CONTROLLER_START_TIMEOUT)
+        if why_not := _wait_for_head(paths, deadline):
             print_status(why_not)
             return Outcome(why_not)
         candidate = _prepare(paths, request, since)

@@ -42,7 +42,8 @@ def train_in_three_jobs(run, program):
     third = run.join("--requeue", "--time=1")
     run.trains(1, attempt=3)
     assert run.job_event(Kind.JOB_LEAVING, third).data["cause"] == "time_limit"
-    run.job_event(Kind.JOB_JOINED, third, count=2)
+    run.wait_until(lambda: run.state_of(third) == ["PENDING", "1"], "the requeue")
+    run.call("scontrol", "update", f"JobId={third}", "TimeLimit=60")
     run.trains(1, attempt=4)
     assert run.state_of(third) == ["RUNNING", "1"]
     assert not run.failures_since(began)

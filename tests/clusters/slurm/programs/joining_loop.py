@@ -36,6 +36,8 @@ def reference(steps):
 
 def main(pause):
     model, adam = make_model()
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = ReplicatedOptimizer(model, adam)
     loader = GlobalBatchLoader(INPUTS, 1, optimizer, BATCH, shuffle=False)
     for _ in optimizer.steps(10**6):
@@ -45,6 +47,7 @@ def main(pause):
         optimizer.step()
         if LAST_STEP.exists() and optimizer.current_step() >= int(LAST_STEP.read_text()):
             break
+    torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":

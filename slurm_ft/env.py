@@ -80,6 +80,7 @@ SRUN_MPI = "SLURM_FT_SRUN_MPI"
 CHAIN = "SLURM_FT_CHAIN"
 FIRST_JOB = "SLURM_FT_FIRST_JOB"
 QUEUE_FOLDER = "SLURM_FT_QUEUE_FOLDER"
+REPLENISHED_RUN = "SLURM_FT_REPLENISHED_RUN"
 TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
 STATE_INTERFACE = "SLURM_FT_STATE_INTERFACE"
@@ -246,6 +247,7 @@ VARIABLES = (
     Variable(CHAIN, "submit", "the number of this job in its chain, from 1"),
     Variable(FIRST_JOB, "submit", "in the later jobs of a script's chain, the ID of the first"),
     Variable(QUEUE_FOLDER, "submit", "the folder that represents a script's run until its job starts"),
+    Variable(REPLENISHED_RUN, "submit", "in a job that `--replenish` has submitted, the folder of the run to join"),
     Variable(OPTIONS, "submit", "options of `slurm-ft submit SCRIPT`; they override those of the `slurm-ft run` in it"),
     Variable(SIGNAL, "submit", "the job's --signal, by which Slurm warns it of its time limit"),
 )

@@ -50,6 +50,7 @@ GROUPS = {
         "--force-resume",
     ),
     "Failure handling": (
+        "--replenish",
         "--require-protection",
         "--restarts-in-place",
         "--restarts-by-step",

@@ -43,6 +43,7 @@ from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
+from slurm_ft.submit.own_job import job_of_script
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.epilogue import handles_time_limit
@@ -130,6 +131,10 @@ def run_command(**options: Any) -> None:
     """
     _refuse_nesting()
     check_dashes(options["command"][:1], "the command line")
+    if env.REPLENISHED_RUN in os.environ and not options["dry_run"]:
+        from slurm_ft.join import replacement  # most jobs start a run
+
+        replacement.take_part(options["command"])
     is_plain_job = env.LINES not in os.environ  # `slurm-ft submit` has neither read nor checked its script
     script = None
     if is_plain_job:
@@ -264,10 +269,11 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
         for name, value in current_settings().variables().items():
             os.environ.setdefault(name, value)
         warn(*job_warnings(os.environ), vni_warning(spec, location.hosts, os.environ))
+    replacement = job_of_script(paths, spec)
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
         alarm = time_limit_alarm(spec.policy, location.job_id) if backend.has_time_limit else ()
-        code = supervise_run(paths, location, *alarm, spec=spec)
+        code = supervise_run(paths, location, *alarm, spec=spec, replacement=replacement)
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if backend.uses_slurm:

@@ -113,11 +113,20 @@ def needed_nodes(script: Script, given: Mapping[str, Any], is_resized: bool, scr
     if is_resized or not script_nodes:
         return needed
     if needed and needed > script_nodes:
+        if _has_minimum(given, script_nodes // (nodes_per_replica or 1)):
+            return script_nodes
         raise UsageError(
             f"{script.path} asks Slurm for {script.options['nodes']} nodes, and its replicas need {needed}",
             f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
         )
     return needed
+
+
+def _has_minimum(given: Mapping[str, Any], fitting: int) -> bool:
+    """Returns whether --min-replicas lets the `fitting` replicas train until other jobs bring the rest."""
+    if "min_replicas" not in given or not 0 < fitting < (given.get("replicas") or 0):
+        return False
+    return given["min_replicas"] is None or given["min_replicas"] <= fitting
 
 
 def _minimum_nodes(script: Script) -> int | None:

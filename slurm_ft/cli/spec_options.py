@@ -62,6 +62,8 @@ spec_options = common.options(
                                                    "[default: set by srun or the launcher, else one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
                                                                           "failed nodes without a requeue."),
+    click.option("--replenish", is_flag=True,
+                 help="Submit a further job for replicas that have no nodes. It runs this job's script, and joins."),
     click.option("--restarts-in-place", type=int, default=_DEFAULTS.in_place.restarts, show_default=True,
                  help="Maximum restarts of a replica inside its existing job step per "
                       f"{_DEFAULTS.in_place.seconds:.0f} s."),
@@ -282,6 +284,7 @@ def _policy(options: Mapping[str, Any]) -> Policy:
         requeue=options["requeue"],
         max_requeues=_value(options, "max_requeues", _DEFAULTS.max_requeues),
         require_protection=options["require_protection"],
+        replenish=options["replenish"],
     )
 
 

@@ -55,6 +55,7 @@ from slurm_ft.controller.services.job_comment import JobComment
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.node_records import NodeRecords
 from slurm_ft.controller.services.notify import Notifier
+from slurm_ft.controller.services.replenisher import Replenisher
 from slurm_ft.controller.services.spares import ReturnWatch, SpareWatch
 from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.services.standbys import Standbys
@@ -258,6 +259,10 @@ class Controller:
         self.moves = MoveCoordinator(spec.policy, supervisor, self.agents, self.checkpoints.catalog, self._clock)
         self.survivors = SurvivorNotifier(supervisor, self.agents, self.training, spawn)
         self.protection = ProtectionTracker(spec, supervisor, self.agents, self.checkpoints, self.keepers.copies)
+        self._replenisher = None
+        if spec.policy.replenish:
+            state = supervisor.get_state
+            self._replenisher = Replenisher(self.paths, state, supervisor.record, self._clock, self.lease.may_act)
 
     def _create_inputs(self, session: str) -> None:
         """Creates the parts that feed the others: from the agents' messages, and at startup from the event log."""
@@ -413,6 +418,8 @@ class Controller:
         for service in self.services:
             self.tasks.spawn(service())
         self.tasks.spawn(self.staging.run(hosts))
+        if self._replenisher:
+            self.tasks.spawn(self._replenisher.run())
         if backend_of(self._spec.cluster).uses_slurm:
             head_hosts = host, self.startup.failed_head_host()
             self.tasks.spawn(self.deputy.run(self.supervisor.get_state, self._effects.hold_reason, head_hosts))
@@ -503,6 +510,8 @@ class Controller:
         await self.deputy.end()
         await self.tasks.cancel_all()
         await self.checkpoints.catalog.close()
+        if self._replenisher:
+            await self._replenisher.end()
 
     async def _shut_down(self) -> None:
         self.jobs.dismiss_all()

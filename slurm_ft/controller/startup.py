@@ -33,7 +33,7 @@ from slurm_ft.core.divergence import has_tolerated_differences
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.relaunch import REASONS, describe
-from slurm_ft.core.spec import RunSpec, is_submitit
+from slurm_ft.core.spec import RunSpec, is_submitit, replenish_obstacle
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.errors import RunFolderError
 from slurm_ft.launch import marks
@@ -169,6 +169,7 @@ class SessionStartup:
         outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
         roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
         submitit: dict[str, Any] = {"submitit": True} if is_submitit(spec.replica) else {}
+        replenish: dict[str, Any] = {} if replenish_obstacle(spec) else {"replenish": spec.policy.replenish}
         self.supervisor.record(
             Kind.RUN_STARTED,
             session=self.session,
@@ -181,6 +182,7 @@ class SessionStartup:
             replicas=[list(names) for names in layout.replicas],
             **roles,
             **submitit,
+            **replenish,
             spares=list(layout.spares),
             ranks_per_host=spec.replica.ranks_per_host,
             min_replicas=spec.policy.min_replicas,
@@ -221,7 +223,10 @@ class SessionStartup:
         if absent := sum(replica.is_vacant for replica in self.supervisor.state.replicas):
             folder = shlex.quote(str(self.paths.root))
             size = f"{spec.replicas - absent} of {spec.replicas} replicas"
-            self.supervisor.note(f"this job has nodes for {size}; `slurm-ft join {folder}` in another job adds more")
+            remedy = f"`slurm-ft join {folder}` in another job adds more"
+            if spec.policy.replenish:
+                remedy = "--replenish submits a job for the others once these train"
+            self.supervisor.note(f"this job has nodes for {size}; {remedy}")
         if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
             self.supervisor.note(warning)
         environ = {**os.environ, **spec.replica.environment}

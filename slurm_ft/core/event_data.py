@@ -185,7 +185,8 @@ UndeclaredKind = Literal[
     Kind.NONFINITE, Kind.MEMBER, Kind.MEMBER_LEFT, Kind.BATCHES, Kind.DATA_MODE, Kind.SURVIVORS_TOLD, Kind.LAYOUT,
     Kind.PROTECTION, Kind.SEPARATE, Kind.WEIGHTS, Kind.INJECTED, Kind.KEEPER, Kind.NOTE, Kind.WEIGHTS_SAVED,
     Kind.LOOP, Kind.JOB_JOINED, Kind.JOB_REFUSED, Kind.JOB_LEAVING, Kind.JOB_LEFT, Kind.LEAVE_PAUSED,
-    Kind.REPLICA_VACATED, Kind.REPLICA_PLACED,
+    Kind.REPLICA_VACATED, Kind.REPLICA_PLACED, Kind.JOB_SUBMITTED, Kind.JOB_WITHDRAWN, Kind.SUBMISSION_FAILED,
+    Kind.SUBMISSION_LIMIT,
 ]  # fmt: skip
 """All other kinds. With `Kind` in its place, a wrong call for a declared kind would match the overload for these."""
 

@@ -70,6 +70,10 @@ class Kind(StrEnum):
     JOB_REFUSED = "job_refused"
     JOB_LEAVING = "job_leaving"
     JOB_LEFT = "job_left"
+    JOB_SUBMITTED = "job_submitted"  # by --replenish
+    JOB_WITHDRAWN = "job_withdrawn"  # such a job has been cancelled, or has ended
+    SUBMISSION_FAILED = "submission_failed"
+    SUBMISSION_LIMIT = "submission_limit"  # the limit on those submissions is reached, or is reset
     LEAVE_PAUSED = "leave_paused"  # a replica whose job leaves has paused after a commit
     REPLICA_VACATED = "replica_vacated"  # it has given its nodes up
     REPLICA_PLACED = "replica_placed"  # it has all its nodes from one job

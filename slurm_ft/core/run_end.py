@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from slurm_ft.core import blame, holders, job_decisions, missing_nodes, network_faults, results
+from slurm_ft.core import blame, holders, job_decisions, missing_nodes, network_faults, replenish, results
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import Policy
@@ -65,6 +65,8 @@ def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: st
         return None
     if not _continues_without(leaving, state, policy):
         return None
+    if with_other_jobs := replenish.advice(state, run_dir):
+        return with_other_jobs
     folder = shlex.quote(run_dir)
     return (
         f"to continue at full size, save and end the run with `slurm-ft stop {folder}`, "

@@ -263,6 +263,7 @@ class Policy:
         require_protection: End the run unless a restart is known to resume the training. It decides after the first
             steps or, with a preset, at the first checkpoint and at each resume.
         max_requeues: How often the run may requeue its Slurm job. -1 leaves it to the setting, or else unlimited.
+        replenish: Submit a further Slurm job for the replicas that have no nodes, which then joins the run.
     """
 
     min_replicas: int = 1
@@ -307,6 +308,7 @@ class Policy:
     drain_interval: float = 60.0
     require_protection: bool = False
     max_requeues: int = -1
+    replenish: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -586,11 +588,16 @@ class RunSpec:
         environment = dict(self.replica.environment)
         if environment.get("WORLD_SIZE", "").isdecimal():  # kept from the job script for the user's launcher
             environment["WORLD_SIZE"] = str(int(environment["WORLD_SIZE"]) * hosts // self.replica.hosts)
+        policy = dataclasses.replace(
+            self.policy,
+            min_replicas=min(self.policy.min_replicas, replicas),
+            replenish=self.policy.replenish and replicas > 1,
+        )
         return dataclasses.replace(
             self,
             replicas=replicas,
             replica=dataclasses.replace(self.replica, hosts=hosts, environment=environment),
-            policy=dataclasses.replace(self.policy, min_replicas=min(self.policy.min_replicas, replicas)),
+            policy=policy,
         )
 
     def validate(self) -> RunSpec:
@@ -629,6 +636,8 @@ class RunSpec:
             yield "--require-protection needs the hooks", "drop it or --no-hooks"
         if self.cluster not in CLUSTERS:
             yield f"the cluster `{self.cluster}` is unknown", _one_of(CLUSTERS)
+        if self.policy.replenish and (obstacle := replenish_obstacle(self)):
+            yield obstacle
 
     def _needs_save_requests(self) -> bool:
         """Returns whether `save_every` asks for checkpoints that a periodic signal cannot trigger."""
@@ -661,6 +670,22 @@ class RunSpec:
         if schema != SCHEMA:
             raise SpecError([(f"run.json has schema {schema}", f"this slurm-ft reads schema {SCHEMA}")])
         return _build(RunSpec, fields, "run").validate()
+
+
+def replenish_obstacle(spec: RunSpec) -> Problem | None:
+    """Returns why the run cannot submit jobs for its absent replicas, or None if it can."""
+    if spec.cluster == "local":
+        return "--replenish submits Slurm jobs, and this run is local", "drop it; `slurm-ft join` adds local nodes"
+    if spec.cluster == "kubernetes":
+        return "--replenish submits Slurm jobs, and Kubernetes replaces lost nodes itself", "drop it"
+    if spec.roles or "slurm_ft.mesh.rank_worker" in spec.replica.command:
+        return "--replenish does not suit a mesh, whose processes belong to its program's job", "give it spare nodes"
+    if is_submitit(spec.replica):
+        return "--replenish cannot submit the job of a submitit function again", "give it spare nodes"
+    if spec.replicas == 1:
+        hint = "use --spares, or train with several --replicas: see `slurm-ft docs replicas`"
+        return "--replenish needs replicas that train on meanwhile, and this run has one", hint
+    return None
 
 
 _field_types: Callable[[Any], dict[str, Any]] = functools.cache(get_type_hints)

@@ -16,6 +16,7 @@ from slurm_ft.core.job_state import Departure, JoinedJob
 from slurm_ft.core.move_state import Moves
 from slurm_ft.core.phases import CHECKPOINT, EVAL
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.replenish_state import Submissions
 from slurm_ft.core.writes import Writes
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -541,6 +542,7 @@ class RunState:
         returns_results: A replica has returned from the training of a mesh, whose client gets its result.
         jobs: The jobs that have joined in this session, including those that have left, by `JoinedJob.id`.
         host_jobs: Maps each node of a joined job to that ID.
+        submissions: The jobs that the run has submitted for its absent replicas.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -595,6 +597,7 @@ class RunState:
     last_departure: float = 0.0
     jobs: Mapping[str, JoinedJob] = field(default_factory=dict)
     host_jobs: Mapping[str, str] = field(default_factory=dict)
+    submissions: Submissions = field(default_factory=Submissions)
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""

@@ -24,6 +24,7 @@ from slurm_ft.core import (
     nonfinite,
     notes,
     phases,
+    replenish_state,
     resumes,
     root_cause,
     saves,
@@ -103,7 +104,12 @@ def _run_started(_: RunState, event: Event) -> RunState:
         roles=tuple(data.get("roles", ())),
         tests_pairs=bool(data.get("tests_pairs")),
         is_requeued=bool(data.get("restart")),
+        submissions=replenish_state.Submissions.at_start(event),
     )
+
+
+def _submission(state: RunState, event: Event) -> RunState:
+    return replace(state, submissions=replenish_state.HANDLERS[event.kind](state.submissions, event))
 
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
@@ -292,6 +298,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     **host_transitions.HANDLERS,
     **job_transitions.HANDLERS,
     **move_transitions.HANDLERS,
+    **dict.fromkeys(replenish_state.HANDLERS, _submission),
 }
 
 

@@ -16,9 +16,19 @@ from functools import partial
 from slurm_ft import __version__, env
 from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.controller.replacement_job import ReplacementJob, cancel_leftovers
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFailed, RunFolderError, SlurmFTError, UsageError
+from slurm_ft.errors import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    EXIT_TRY_AGAIN,
+    LaunchError,
+    RunFailed,
+    RunFolderError,
+    SlurmFTError,
+    UsageError,
+)
 from slurm_ft.head import dependents
 from slurm_ft.head.alarm import WarnIn
 from slurm_ft.head.head import Head, HeadLocation, print_status
@@ -70,11 +80,12 @@ def supervise_run(
     *,
     spec: RunSpec | None = None,
     requeues: bool = True,
+    replacement: ReplacementJob | None = None,
 ) -> int:
     """Supervises the run in this folder until it ends, and returns its exit code.
 
     `spec` replaces the stored spec. See `Head` for `warn_in`, `warning_signal` and `slack`. Without `requeues`,
-    the caller decides whether another job follows.
+    the caller decides whether another job follows. `replacement` is the job that `--replenish` submits.
 
     Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
     """
@@ -88,6 +99,7 @@ def supervise_run(
     try:
         session = backend_of(spec.cluster).with_resources(session, spec)
         _prepare_job(paths, spec, location, session)
+        _prepare_replacements(paths, spec, replacement)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         _arrange_next_job(paths, spec, session, code, requeues)
         return code
@@ -128,6 +140,24 @@ def _prepare_job(paths: RunPaths, spec: RunSpec, location: HeadLocation, session
         from slurm_ft.agent.containers.probe import check_container  # most runs use no container
 
         check_container(spec, paths, location.host)
+
+
+def _prepare_replacements(paths: RunPaths, spec: RunSpec, replacement: ReplacementJob | None) -> None:
+    """Cancels what `--replenish` has submitted in earlier sessions, and stores the job that it submits in this one."""
+    if not backend_of(spec.cluster).uses_slurm:
+        return
+    for job_id in cancel_leftovers(paths, SlurmClient()):
+        print_status(f"cancelled job {job_id}, which an earlier job of this run has submitted")
+    if replacement is None:
+        return
+    retry(replacement.write, paths)
+    try:
+        replacement.rehearse(paths, spec.replica.hosts)
+    except LaunchError as error:
+        print_status(
+            f"warning: --replenish may not work, because sbatch fails on this node: {error.message} "
+            "(if the site forbids sbatch on compute nodes, submit a job with `slurm-ft join` from a login node)"
+        )
 
 
 def export_session(session: Session) -> None:

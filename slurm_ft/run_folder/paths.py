@@ -14,6 +14,7 @@ controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own pr
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
 jobs/<x>.json               like session.json, for a joined job
+replenish/<job>.log         the output of a job that --replenish has submitted
 keepers/<host>.json         the address of each node's keeper
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
 copies/<name>.json          which node's keeper holds the copy of a named state
@@ -97,6 +98,8 @@ class RunPaths:
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
         self.tally = self.secret / "tally"
+        self.replacement_job = self.secret / "replacement_job.json"
+        self.replacement_logs = self.root / "replenish"
         self.control = self.root / "control"
         self.keepers = self.root / "keepers"
         self.copies = self.root / "copies"

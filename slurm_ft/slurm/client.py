@@ -214,6 +214,19 @@ class SlurmClient:
     def _job_details(self, job_id: int | str) -> str | Unreachable:
         return self._commands.output("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
 
+    def job_fields(self, job_id: int | str) -> dict[str, str] | Unreachable:
+        """Returns the fields of `scontrol show job`. Those that are not set are ''."""
+        out = self._commands.output("scontrol", "show", "job", _validate_id(job_id))
+        return out if isinstance(out, Unreachable) else rows.job_fields(out)
+
+    def jobs_named(self, name: str) -> dict[str, int] | Unreachable:
+        """Maps each of the user's jobs of this name that has not ended to its number of nodes, the oldest first."""
+        out = self._commands.output("squeue", "--noheader", "--me", "--all", f"--name={name}", "--format=%A|%D|")
+        if isinstance(out, Unreachable):
+            return out
+        jobs = re.findall(r"^(\d+)\|(\d\S*)\|$", out, re.MULTILINE)
+        return {job_id: rows.count(nodes) for job_id, nodes in sorted(jobs, key=lambda job: int(job[0]))}
+
     def is_expedited(self, job_id: int | str) -> bool:
         """Returns whether the job is known to have --requeue=expedite."""
         result = self._commands.execute("scontrol", "show", "job", _validate_id(job_id))

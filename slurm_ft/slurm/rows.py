@@ -63,6 +63,10 @@ ACCOUNT_FIELDS = (
     "jobname",
 )
 
+FREE_TEXT_FIELDS = frozenset(
+    {"Command", "SubmitLine", "WorkDir", "StdErr", "StdIn", "StdOut", "Comment", "AdminComment", "Extra"}
+)
+
 TIME_FORMAT = {"SLURM_TIME_FORMAT": "%s"}
 """Makes sacct print Unix timestamps, which do not depend on the time zone. Breaks `sacct --json --starttime`."""
 
@@ -179,6 +183,15 @@ def scontrol(out: str) -> list[JobView] | None:
         if view is not None:
             parsed.append(view)
     return _none_if_unparsable(out, parsed)
+
+
+def job_fields(out: str) -> dict[str, str]:
+    """Parses `scontrol show job` for one job. Free text has a line of its own, and may look like further fields."""
+    fields = {}
+    for line in map(str.strip, out.splitlines()):
+        name, _, value = line.partition("=")
+        fields |= {name: value} if name in FREE_TEXT_FIELDS else dict(_PAIR.findall(line))
+    return {name: "" if value == "(null)" else value for name, value in fields.items()}
 
 
 def _scontrol_job(pairs: Mapping[str, str], name: str) -> JobView | None:

@@ -19,6 +19,7 @@ from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import cancel_job_if_stopped, job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
+from slurm_ft.submit.own_job import job_of_command
 from slurm_ft.submit.placement import allocation_placement, check_gpus
 from slurm_ft.submit.time_limit import time_limit_alarm, warning_seconds
 
@@ -68,7 +69,7 @@ class SuperviseRun:
                 print(f"warning: {warning}", file=sys.stderr)
         with stream_to_job_log(paths, self.tail, self.verbose):
             alarm = time_limit_alarm(spec.policy, placement.job_id)
-            code = supervise_run(paths, placement, *alarm, spec=spec)
+            code = supervise_run(paths, placement, *alarm, spec=spec, replacement=job_of_command(spec))
         for line in exit_summary(paths, code):
             print(line, file=sys.stderr)
         return code

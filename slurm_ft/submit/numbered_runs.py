@@ -166,6 +166,12 @@ def _existing_runs(root: str, job_id: str) -> list[_ExistingRun]:
         runs.append(_ExistingRun(paths, job_id))
 
 
+def folders_up_to(root: str, last: str) -> list[RunPaths]:
+    """Returns `root`, `root.2` and so on, up to the folder `last`."""
+    count = int(last.removeprefix(str(RunPaths(root).root)).lstrip(".") or 1)
+    return [_numbered(root, number) for number in range(1, count + 1)]
+
+
 def _numbered(root: str, number: int) -> RunPaths:
     return RunPaths(root if number == 1 else f"{root}.{number}")
 

@@ -20,15 +20,15 @@ from slurm_ft import env
 from slurm_ft.core.spec import HostSpec
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SubmittedJob
-from slurm_ft.submit.avoidance import exclude_options
-from slurm_ft.submit.job_environ import variables_to_drop
-from slurm_ft.submit.sbatch import (
+from slurm_ft.slurm.sbatch import (
     rejection_error,
     rejection_reason,
     run_sbatch,
     submitted_job,
     warn_if_waiting,
 )
+from slurm_ft.submit.avoidance import exclude_options
+from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.scripts import run_line
 from slurm_ft.submit.scripts.script import Script, options_with
 

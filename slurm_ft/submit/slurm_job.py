@@ -20,13 +20,7 @@ from slurm_ft.head.session import open_run
 from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SubmittedJob
-from slurm_ft.submit import arrays
-from slurm_ft.submit.avoidance import exclude_options
-from slurm_ft.submit.chain import submit_chain
-from slurm_ft.submit.job_environ import submission_environment
-from slurm_ft.submit.job_main import SuperviseRun
-from slurm_ft.submit.job_request import JOB_ENTRY, JobRequest, options_of, render_script, script_for
-from slurm_ft.submit.sbatch import (
+from slurm_ft.slurm.sbatch import (
     is_unreachable,
     rejection_error,
     rejection_reason,
@@ -35,6 +29,12 @@ from slurm_ft.submit.sbatch import (
     submitted_job,
     warn_if_waiting,
 )
+from slurm_ft.submit import arrays
+from slurm_ft.submit.avoidance import exclude_options
+from slurm_ft.submit.chain import submit_chain
+from slurm_ft.submit.job_environ import submission_environment
+from slurm_ft.submit.job_main import SuperviseRun
+from slurm_ft.submit.job_request import JOB_ENTRY, JobRequest, options_of, render_script, script_for
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.submitted_run import (
     Submitted,

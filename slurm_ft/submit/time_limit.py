@@ -120,6 +120,16 @@ def _is_batch_shell(pid: int, proc: Path = procfs.ROOT) -> bool:
     return False
 
 
+def batch_shell_arguments(proc: Path = procfs.ROOT) -> list[str] | None:
+    """Returns the arguments of the batch script, or None unless that is an ancestor which has not called exec."""
+    with contextlib.suppress(OSError):
+        argv = procfs.argv(_batch_process(os.getppid(), proc), proc)
+        for index, argument in enumerate(argv):
+            if argument.endswith("/slurm_script"):
+                return list(argv[index + 1 :])
+    return None
+
+
 def warning_would_kill(
     environ: Mapping[str, str],
     proc: Path = procfs.ROOT,

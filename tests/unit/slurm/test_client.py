@@ -21,9 +21,9 @@ from slurm_ft.slurm.client import (
     cluster_of,
 )
 from slurm_ft.slurm.commands import command_environment
+from slurm_ft.slurm.sbatch import read_submission
 from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
-from slurm_ft.submit.sbatch import read_submission
 
 RUNNING = b"1|1|RUNNING|None|3|node[1-3]|30:00|29:59|0|1|0|\n"
 WAITING = b"2|2|PENDING|Resources|4||UNLIMITED|UNLIMITED|0|1|0|\n"

@@ -34,9 +34,9 @@ from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
+from slurm_ft.slurm.sbatch import rejection_error, rejection_reason, submitted_job
 from slurm_ft.submit import batch_step, job_request
 from slurm_ft.submit.placement import check_gpus
-from slurm_ft.submit.sbatch import rejection_error, rejection_reason, submitted_job
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
 from slurm_ft.util.files import write_json
@@ -216,7 +216,7 @@ def test_sbatch_errors_are_classified() -> None:
 def test_job_is_found_by_name_if_sbatch_hides_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = ((7, "x"), (8, "x"), (9, "y"))
     output = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
-    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda cluster="": slurm(squeue=output))
+    monkeypatch.setattr("slurm_ft.slurm.sbatch.SlurmClient", lambda cluster="": slurm(squeue=output))
     assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
     assert submitted_job("", "x") == SubmittedJob("8")
     for printed in ("8\nNode hours left:\n11873\n", "11873\n8\n", "5\nSubmitted batch job 8\n11873\n"):

@@ -1,4 +1,4 @@
-"""The job that `--replenish` submits. The first head of a session stores it, so that any later controller can submit it.
+"""The job that `--replenish` submits. The first head of a session stores it for all its controllers.
 
 submit/own_job.py derives it from the head's job, and join/replacement.py runs in it. All calls here block.
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from slurm_ft.core import job_decisions, replenish
 from slurm_ft.core.known_errors import lacks_memory
 from slurm_ft.core.root_cause import OUT_OF_MEMORY, REFUSED
 from slurm_ft.core.srun_errors import STEP_OUT_OF_MEMORY
@@ -43,6 +44,7 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
         story.mpi_hint(ledger) if given_up else None,
         _same_host(incidents, status),
         given_up,
+        _how_to_regrow(ledger),
         _how_to_resume(ledger, status),
         _slow_imports(incidents),
     ]
@@ -113,6 +115,14 @@ def after_missed_job(job: MissedJob, ledger: Ledger) -> str:
         return resume
     when = " after a requeue" if job.was_requeued else ""
     return f"see the log of job {job.job_id}, and check how its script gets to `slurm-ft run`{when}; {resume}"
+
+
+def _how_to_regrow(ledger: Ledger) -> str | None:
+    state = ledger.state
+    goes_on = state.ended is None and not state.stop and not state.training_is_finished
+    if not goes_on or not any(map(job_decisions.is_absent, state.replicas)):
+        return None
+    return replenish.advice(state, ledger.run_info.get("folder", "RUN"))
 
 
 def _how_to_resume(ledger: Ledger, status: RunStatus) -> str | None:

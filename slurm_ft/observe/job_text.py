@@ -36,11 +36,35 @@ def _placed(data: Data) -> str:
     return f"{start} in {_job(data)}" if data.get("job_id") else start
 
 
+def _submitted(data: Data) -> str:
+    nodes = text.plural(int(data.get("nodes", 0)), "node")
+    return f"submitted {_job(data)} with {nodes}, for the absent replicas"
+
+
+def _withdrawn(data: Data) -> str:
+    if data.get("cancelled"):
+        return f"cancelled the submitted {_job(data)}: {data.get('why', '?')}"
+    return f"the submitted {_job(data)} has ended"
+
+
+def _limit(data: Data) -> str:
+    if not data.get("reached"):
+        return f"{_job(data)} trains well, so --replenish may submit jobs again"
+    return (
+        f"warning: --replenish submits no further job after {data.get('tries', '?')} tries without lasting success: "
+        f"see their logs in {data.get('logs', '?')}, and add a job with `slurm-ft join`"
+    )
+
+
 FORMATTERS: Mapping[Kind, Callable[[Data], str]] = {
     Kind.JOB_JOINED: lambda data: f"{_job(data)} has joined with {_hosts(data)}",
     Kind.JOB_REFUSED: lambda data: f"{_job(data)} cannot join: {describe_refusal(data)}",
     Kind.JOB_LEAVING: lambda data: str(data.get("why") or f"{_job(data)} leaves"),
     Kind.JOB_LEFT: lambda data: f"{_job(data)} has left",
+    Kind.JOB_SUBMITTED: _submitted,
+    Kind.JOB_WITHDRAWN: _withdrawn,
+    Kind.SUBMISSION_FAILED: lambda data: f"warning: --replenish could not submit a job: {data.get('why', '?')}",
+    Kind.SUBMISSION_LIMIT: _limit,
     Kind.LEAVE_PAUSED: _paused,
     Kind.REPLICA_VACATED: lambda data: f"released {_hosts(data)}; absent until it gets other nodes",
     Kind.REPLICA_PLACED: _placed,

@@ -66,7 +66,7 @@ SHARES = {
 
 
 def job_of_script(paths: RunPaths, spec: RunSpec) -> ReplacementJob | None:
-    """Returns the job that runs the user's script again, if the run has `--replenish`. Raises UsageError or TryAgain."""
+    """Returns the job that runs the user's script again, with `--replenish`. Raises UsageError or TryAgain."""
     if not spec.policy.replenish:
         return None
     script = _own_script()

@@ -24,7 +24,8 @@ class JoinedWorld(World):
         self.recorded.clear()  # those of a run without replicas
         self.step = 0
         layout = [[f"node{number * hosts + index}" for index in range(hosts)] for number in range(own)] + [[]] * vacant
-        job = {"session": "s", "name": "titan", "job_id": "4711", "cluster": "slurm"}
+        job: dict[str, Any] = {"session": "s", "name": "titan", "job_id": "4711", "cluster": "slurm"}
+        job["replenish"] = self.policy.replenish
         self.take(Kind.RUN_STARTED, replicas=layout, spares=[], ranks_per_host=1, **job)
         for number in range(own):
             self.join(number)

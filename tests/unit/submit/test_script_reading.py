@@ -268,6 +268,14 @@ def test_spares_are_added_to_the_scripts_nodes(folder: Path, header: str, option
     assert expected in submit(folder, text, *options.split()).stdout
 
 
+@pytest.mark.parametrize(("minimum", "code"), [("2", 0), ("$FEWEST", 0), ("3", 2)])
+def test_job_may_hold_only_the_minimum_of_the_replicas(folder: Path, minimum: str, code: int) -> None:
+    options = f"--replicas 4 --nodes-per-replica 2 --min-replicas {minimum}"
+    result = submit(folder, f"#!/bin/bash\n#SBATCH -N 4\nexec slurm-ft run {options} -- python a.py\n")
+    assert result.exit_code == code, result.stderr
+    assert "--nodes=" not in result.stdout
+
+
 @pytest.mark.parametrize(
     ("header", "launch", "expected"),
     [

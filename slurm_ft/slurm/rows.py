@@ -187,7 +187,7 @@ def scontrol(out: str) -> list[JobView] | None:
 
 def job_fields(out: str) -> dict[str, str]:
     """Parses `scontrol show job` for one job. Free text has a line of its own, and may look like further fields."""
-    fields = {}
+    fields: dict[str, str] = {}
     for line in map(str.strip, out.splitlines()):
         name, _, value = line.partition("=")
         fields |= {name: value} if name in FREE_TEXT_FIELDS else dict(_PAIR.findall(line))

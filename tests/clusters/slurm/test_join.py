@@ -93,7 +93,7 @@ def test_titan_trains_the_same_model_in_three_jobs(joined_run, monkeypatch):
 
 
 def test_replicas_of_two_nodes_outlast_a_cancelled_and_a_killed_job(joined_run):
-    run = joined_run(hosts=5, grace=0)
+    run = joined_run(hosts=6, grace=0)
     run.start(2, f"--replicas 2 --nodes-per-replica 2 --min-replicas 1 {LOOP}")
     run.trains(0, attempt=1)
 
@@ -110,7 +110,6 @@ def test_replicas_of_two_nodes_outlast_a_cancelled_and_a_killed_job(joined_run):
     run.trains(1, attempt=2)
     for node in run.job_event(Kind.JOB_JOINED, killed).data["hosts"]:
         run.cluster.kill_host(node)
-        run.cluster.revive_host(node)
     assert run.job_event(Kind.JOB_LEAVING, killed).data["cause"] == "lost"
 
     run.join("--nodes=2")

@@ -3,7 +3,9 @@
 Each record is a file in RUN/records. It appears before the rank goes on, so a kill loses none that a peer depends on.
 """
 
+import functools
 import hashlib
+import json
 import os
 import time
 from pathlib import Path
@@ -67,10 +69,16 @@ class Recorder:
 class PerStepRecorder(Recorder):
     """Waits for the GPU only after an update, so that it hides no race within a step."""
 
+    @functools.cached_property
+    def session(self):
+        """Quorum IDs start over with the head's job, but not with a joined one."""
+        file = Path(os.environ["SLURM_FT_RUN"], "session.json")
+        return json.loads(file.read_text())["id"] if file.exists() else None
+
     @property
     def try_id(self):
         quorum = self.manager.last_quorum
-        return os.environ.get("SLURM_RESTART_COUNT"), quorum.quorum_id, quorum.max_step
+        return self.session, quorum.quorum_id, quorum.max_step
 
     def on_batch(self, batch):
         if not self.manager.warming_up:

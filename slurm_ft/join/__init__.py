@@ -5,5 +5,6 @@ fit.py       refuses a job that would disturb the training
 service.py   reports to the controller, and carries out its orders
 steps.py     the job steps that the controller has ordered
 ending.py    notices that this job or the run is about to end
+guard.py     ends the job if the node of its script is lost
 replacement.py  takes the place of `slurm-ft run` in a job that `--replenish` has submitted
 """

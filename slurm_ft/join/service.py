@@ -103,12 +103,11 @@ class JobService:
         self._tasks.spawn(self._ending.watch_requests(candidate.paths.leave_request(candidate.own.id)))
         for task in (self._report(), self._obey(), self._watch_head(), self._link.request_heartbeats_on_connect()):
             self._tasks.spawn(task)
-        try:
-            return await self._outcome
-        finally:
-            await self._steps.kill_all(CANCEL_TIMEOUT)
-            await self._tasks.cancel_all()
-            self._link.close(0)
+        await asyncio.wait([self._outcome])
+        await self._steps.kill_all(CANCEL_TIMEOUT)
+        await self._tasks.cancel_all()
+        self._link.close(0)
+        return self._outcome.result()
 
     def _end(self, why: str, cause: LeaveCause | None = None, refusal: Refusal | None = None, **more: bool) -> None:
         if not self._outcome.done():

@@ -21,6 +21,7 @@ from slurm_ft.head.requeue import FINISHED, RetryBudget
 from slurm_ft.head.session import export_session
 from slurm_ft.join import fit
 from slurm_ft.join.event_copy import copying_events
+from slurm_ft.join.guard import guarding
 from slurm_ft.join.service import Candidate, JobService, Outcome
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
@@ -71,7 +72,7 @@ def join(request: JoinRequest) -> Outcome:
             return Outcome(why_not)
         candidate = _prepare(paths, request, since)
         try:
-            with copying_events(paths, candidate.own.id, print_status):
+            with guarding(candidate.own), copying_events(paths, candidate.own.id, print_status):
                 outcome = asyncio.run(_serve(candidate))
         finally:
             if candidate.own.holds_cores:

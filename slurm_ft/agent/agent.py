@@ -336,6 +336,8 @@ class Agent:
                 self._socket.send(rank, self._donor)
             case "sigterm":
                 self._on_rank_sigterm(rank)
+            case "final_save" if self._sigterm.is_waiting:
+                pass  # the rank asks again, when the controller knows whether the signal has ended its loop
             case "mesh_stop":
                 self._on_mesh_stop(cast(MeshStop, packet))
             case _:

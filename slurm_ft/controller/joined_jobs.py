@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -51,6 +52,7 @@ class RemoteStep(StepHandle):
         self.wish: StepWish = "run"
         self.have_agents_exited = False
         self.has_started = False
+        self.has_result = False
         self._send_orders = send_orders
         self._result: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
 
@@ -163,9 +165,16 @@ class JoinedJobs:
         for step_name, result in report["steps"].items():
             if step := contact.steps.get(step_name):
                 step.has_started = True
-                if result is not None:
-                    step.end(Ended(result["code"], result["what"], result["unanswered"]))
+                if result is not None and not step.has_result:
+                    step.has_result = True
+                    self.spawn(self._end_step(job, step, Ended(result["code"], result["what"], result["unanswered"])))
         self._send_orders(job.id)
+
+    async def _end_step(self, job: JoinedJob, step: RemoteStep, ended: Ended) -> None:
+        """SIGTERM kills an agent that is still starting, before it can ask why. A preemption is no failed launch."""
+        if ended.code == 128 + signal.SIGTERM:
+            await self._leave_if_ending(job)
+        step.end(ended)
 
     def _consider(self, name: bytes, report: JobReport) -> None:
         """Answers a job that has not joined yet. It first gets what it needs to check itself against its peers."""
@@ -243,9 +252,7 @@ class JoinedJobs:
 
     async def _explain_sigterm(self, job: JoinedJob, asking: set[bytes]) -> None:
         """Lets the agents keep their ranks if Slurm ends the whole job. Otherwise their replica restarts."""
-        if not self._is_signaled(job):
-            with contextlib.suppress(SlurmFTError):
-                await self._leave_if_ending(job)
+        await self._leave_if_ending(job)
         for name in sorted(asking):
             self.agents.send(name, {"type": "sigterm", "keep_ranks": self._is_signaled(job), "run_ends": False})
         asking.clear()
@@ -255,12 +262,16 @@ class JoinedJobs:
         return departure is not None and departure.is_signaled
 
     async def _leave_if_ending(self, job: JoinedJob) -> None:
+        """Asks Slurm whether a SIGTERM was meant for the whole job."""
+        if self._is_signaled(job):
+            return
         client = SlurmClient(timeout=QUERY_TIMEOUT)
-        preemption = await asyncio.to_thread(client.preemption, job.slurm_id)
-        if isinstance(preemption, Preemption):
-            self.leave(job, LeaveCause.PREEMPTED, "it was preempted", _time_left(preemption), is_signaled=True)
-        elif await asyncio.to_thread(client.is_ending, job.slurm_id):
-            self.leave(job, LeaveCause.REQUESTED, "Slurm ends it", KILL_WAIT, is_signaled=True)
+        with contextlib.suppress(SlurmFTError):
+            preemption = await asyncio.to_thread(client.preemption, job.slurm_id)
+            if isinstance(preemption, Preemption):
+                self.leave(job, LeaveCause.PREEMPTED, "it was preempted", _time_left(preemption), is_signaled=True)
+            elif await asyncio.to_thread(client.is_ending, job.slurm_id):
+                self.leave(job, LeaveCause.REQUESTED, "Slurm ends it", KILL_WAIT, is_signaled=True)
 
     def dismiss_all(self) -> None:
         """Tells the jobs that the run has ended, which the lease shows only later."""

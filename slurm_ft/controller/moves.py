@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,9 +37,6 @@ from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import is_transient
 from slurm_ft.wire import protocol
 
-LEAVE = "leave"
-"""The ID of the pause with which a replica leaves."""
-
 
 class MoveCoordinator:
     """Asks the ranks to pause, and records when they have."""
@@ -53,6 +51,7 @@ class MoveCoordinator:
         self._catalog = catalog
         self._paused: dict[tuple[int, int], str] = {}  # the request for which each node has paused last
         self._asked_to_stop: set[int] = set()
+        self._releases = Counter[int]()  # of each replica from its pause for a leave
 
     def on_heartbeat(self, agent: AgentRecord, message: protocol.Heartbeat) -> None:
         """Brings the agent in line with the move in progress, and records when the ranks have paused."""
@@ -80,7 +79,11 @@ class MoveCoordinator:
         """Pauses or releases the ranks, and records each change. Only the first rank of a replica pauses."""
         if agent.index != 0:
             return
-        wanted = LEAVE if job_decisions.should_pause(self._clock(), replica, self._supervisor.state) else ""
+        if job_decisions.should_pause(self._clock(), replica, self._supervisor.state):
+            wanted = f"leave-{self._releases[replica.id]}"  # a rank would not notice a release between two equal IDs
+        else:
+            wanted = ""
+            self._releases[replica.id] += 1
         known = status["id"] if status else ""
         if known != wanted:
             self._send(agent, replica, wanted, Method.PEERS if wanted else "")

@@ -1,6 +1,6 @@
 """Decides which jobs may join a run, which replicas they get, and how those leave (job_state.py), as pure functions.
 
-A replica that has committed leaves like one that moves (move_decisions.py): it pauses after a commit, and is stopped
+A replica leaves like one that moves (move_decisions.py): it pauses after a commit, and is stopped
 once a peer in a job that stays has reported the same commit. Without such a peer it trains on, after one checkpoint.
 When its time is up, it is stopped wherever it is. Neither way counts as a failure.
 """
@@ -20,7 +20,7 @@ from slurm_ft.core.actions import (
     VacateReplica,
 )
 from slurm_ft.core.job_state import Departure, JoinedJob, LeaveCause
-from slurm_ft.core.move_decisions import commit_report_timeout
+from slurm_ft.core.move_decisions import heartbeat_of
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -28,6 +28,8 @@ from slurm_ft.core.state import ACTIVE, FINAL, RANKS_RUN, Replica, RunState, Sta
 
 IDLE_LIMIT = 60.0
 """Seconds for which a job stays without an active replica."""
+PEER_HEARTBEATS = 3
+"""Heartbeats for which a paused replica waits until its peers have reported the same commit. Its time is short."""
 SEPARATE_MODELS = "the replicas of this run do not use torchft, so each trains its own model"
 
 
@@ -177,7 +179,7 @@ def _has_commit(peer: Replica, step: int) -> bool:
 
 
 def _has_waited_for_peers(now: float, replica: Replica, state: RunState) -> bool:
-    return now - replica.paused_at >= commit_report_timeout(state)
+    return now - replica.paused_at >= PEER_HEARTBEATS * heartbeat_of(state)
 
 
 def leave(now: float, replica: Replica, departure: Departure, state: RunState, policy: Policy) -> Choice:
@@ -192,14 +194,17 @@ def leave(now: float, replica: Replica, departure: Departure, state: RunState, p
 
 def _wait_before_stop(now: float, replica: Replica, departure: Departure, state: RunState) -> str | None:
     """Returns what the stop of the replica's ranks waits for, or None if that loses nothing more."""
-    if replica.state not in RANKS_RUN or not state.uses_torchft:
+    if replica.state not in RANKS_RUN:
         return None
     if state.is_writing(replica):
         return "waiting for its checkpoint"
-    is_exiting = departure.is_signaled and bool(replica.done_ranks)
-    is_only_starting = replica.state is State.RUNNING and not replica.held_steps
-    if is_exiting or is_only_starting:
+    if departure.is_signaled and replica.done_ranks:  # its script exits by itself
         return None
+    is_only_starting = replica.state is State.RUNNING and not replica.held_steps
+    if is_only_starting or not state.uses_torchft:
+        # It may be in a quorum already, whose vote would fail without it.
+        has_peers = any(peer.state in RANKS_RUN and not state.departure_of(peer) for peer in state.replicas)
+        return "waiting for its first commit" if has_peers and _may_pause(replica, state) else None
 
     donors = _staying_donors(state)
     if not donors:

@@ -267,7 +267,9 @@ def _choose_method(now: float, replica: Replica, due: list[str], state: RunState
         method = _best_method(replica, supported, state)
         if method is not None:
             return method
-    may_yet_register = replica.state is State.TRAINING and now - replica.since < REGISTER_HEARTBEATS * _heartbeat(state)
+    may_yet_register = replica.state is State.TRAINING and now - replica.since < REGISTER_HEARTBEATS * heartbeat_of(
+        state
+    )
     if may_yet_register:
         return Wait("until it can save")
     if forced:
@@ -294,12 +296,8 @@ def _can_heal(replica: Replica, state: RunState) -> bool:
     return not _peer_is_recovering(replica, state)
 
 
-def _heartbeat(state: RunState) -> float:
+def heartbeat_of(state: RunState) -> float:
     return heartbeat_interval(len(state.replicas) * state.replicas[0].size)
-
-
-def commit_report_timeout(state: RunState) -> float:
-    return COMMIT_HEARTBEATS * _heartbeat(state)
 
 
 def _trains(now: float, replica: Replica, state: RunState) -> bool:
@@ -387,7 +385,7 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
     committed = [peer.committed is not None and peer.committed >= (move.step or 0) for peer in donors]
     if all(committed):
         return stop
-    if now - move.paused_at < commit_report_timeout(state):
+    if now - move.paused_at < COMMIT_HEARTBEATS * heartbeat_of(state):
         return None
     if any(committed):
         return stop

@@ -366,6 +366,7 @@ def _step_ending(replica: Replica, event: Event) -> Replica:
     elif reason is Reason.LEAVE:
         has_failed = replica.state in (State.BROKEN, State.CLEARING, State.LOST)
         replica = replace(replica, failure=replica.failure if has_failed else None, outage=None, phases={})
+        replica = replace(replica, has_left=False, has_left_loop=False)  # its script has only answered a SIGTERM
     elif replica.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
         replica = _with_failure(replica, Failure(t=event.t, what=why, attempt=replica.attempt, category="slow host"))
     elif replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out

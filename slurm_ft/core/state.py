@@ -700,6 +700,13 @@ class RunState:
         job = self.job_of(replica)
         return job.departure if job else None
 
+    def has_sigterm_of_its_job(self, replica: Replica) -> bool:
+        """Returns whether the replica's script may end before the training does, because Slurm ends its joined job."""
+        departure = self.departure_of(replica)
+        if departure is None or self.stop or self.training_is_finished:
+            return False
+        return departure.is_signaled
+
     def is_fit_spare(self, host: str) -> bool:
         """Returns whether an idle node may be taken now: it has passed its health check, and its job stays."""
         job = self.job_on(host)

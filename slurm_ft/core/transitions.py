@@ -334,7 +334,9 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
             return state.with_replica(ranks_taken_over(replica, event))
         case Kind.RANK_DONE | Kind.RANK_FAILED | Kind.AGENT_LOST if replica.only_serves:
             return state.with_replica(stopped_serving(replica, event))
-        case Kind.RANK_DONE if _has_sigterm_of_its_job(state, replica):  # the training goes on without it
+        case Kind.STEP_EXITED if replica.state is State.LAUNCHING and state.departure_of(replica):  # no failed launch
+            return state.with_replica(replica.to(State.PENDING, event.t, pid=None, agents={}))
+        case Kind.RANK_DONE if state.has_sigterm_of_its_job(replica):  # the training goes on without it
             return state.with_replica(replace(replica, done_ranks=replica.done_ranks | {int(data["rank"])}))
 
     if event.kind is Kind.AGENT_JOINED:  # an agent connects only after its node has passed the health check
@@ -348,14 +350,6 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     if revised is None:
         return state
     return failure_history.revise(state, before, revised, event)
-
-
-def _has_sigterm_of_its_job(state: RunState, replica: Replica) -> bool:
-    """Returns whether the replica's ranks may exit with code 0 only because Slurm ends their joined job."""
-    departure = state.departure_of(replica)
-    if departure is None or state.stop or state.training_is_finished:
-        return False
-    return departure.is_signaled
 
 
 def _transition(state: RunState, before: Replica, event: Event) -> RunState:

@@ -15,7 +15,7 @@ has the last state. The turn passes to the next replica in these cases:
   raises its error.
 
 A script that has left `optimizer.steps` early gets the turn only once all replicas with its state have left too. If one
-trains on instead, the run saves and fails.
+trains on instead, the run saves and fails, unless Slurm is ending the joined job of the script that has left.
 
 With `blocking=False` or inside an `on_save` callback, the first replica that is still alive writes, and no peer waits.
 """
@@ -371,7 +371,8 @@ class FinalSaves:
 
     def turn(self, number: int, request: FinalSave, now: float) -> Turn:
         """Handles a replica's call of the final save, and tells it whether to write, wait, leave or fail."""
-        if request.get("is_implied") and self._state.stop:  # the script may have left its loop because of the stop
+        is_interrupted = bool(self._state.stop) or self._state.has_sigterm_of_its_job(self._state.replicas[number])
+        if request.get("is_implied") and is_interrupted:  # that may be why the script has left its loop
             return "leave"
         self._supervisor.flush_all_commits()
         call = _Call(self._state.replicas[number], request, self._state, self._stalled(), self._member_of)
@@ -405,7 +406,8 @@ class FinalSaves:
         election = self._election
         election.note_candidate(call)
         if other := self._goes_on_without(call):
-            self._fail(results.describe_parting(call.replica, other))
+            if not call.state.has_sigterm_of_its_job(call.replica):
+                self._fail(results.describe_parting(call.replica, other))
             return "leave"
         match _standing_of(call, election.ending_steps, self._clock()):
             case _Standing.RESERVE:

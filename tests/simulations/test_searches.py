@@ -25,3 +25,14 @@ def test_one_history_with_new_seeds(search_seed):
     pytest.importorskip("torchft")
     faulthandler.cancel_dump_traceback_later()
     assert python("-m", "tests.simulations.virtual.replicas.search", str(search_seed), "500") == 0
+
+
+@pytest.mark.timeout(3600)
+def test_joined_jobs_with_new_seeds(search_seed):
+    pytest.importorskip("torchft")
+    from tests.simulations.virtual.replicas.search import SEEDS_WITH_JOBS
+
+    faulthandler.cancel_dump_traceback_later()
+    count = 300
+    first = SEEDS_WITH_JOBS[search_seed % (len(SEEDS_WITH_JOBS) - count)]
+    assert python("-m", "tests.simulations.virtual.replicas.search", str(first), str(count)) == 0

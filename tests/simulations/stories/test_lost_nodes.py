@@ -125,7 +125,7 @@ def assert_requeued(cluster):
 @pytest.mark.parametrize("dead", [("node1",), ("node0",), ("node0", "node2")])
 def test_job_is_requeued_by_whichever_head_is_left(dead):
     with training(1, 1, 3) as cluster:
-        cluster.slurm.may_requeue = True
+        cluster.slurm.job.may_requeue = True
         for host in dead:
             cluster.kill_node(host)
         assert_requeued(cluster)
@@ -134,9 +134,9 @@ def test_job_is_requeued_by_whichever_head_is_left(dead):
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_node_that_is_lost_before_the_first_launch(is_removed):
     with running(2, 1, 2) as cluster:
-        cluster.slurm.may_requeue = True
+        cluster.slurm.job.may_requeue = True
         if is_removed:
-            cluster.slurm.hosts.remove("node1")
+            cluster.slurm.job.hosts.remove("node1")
         else:
             cluster.kill_node("node1")
         assert_requeued(cluster)
@@ -146,7 +146,7 @@ def test_node_that_is_lost_before_the_first_launch(is_removed):
 @pytest.mark.parametrize("first_head", ["dead", "deposed"])
 def test_time_limit_requeues_after_a_failover(seed, first_head):
     with training(seed, 2, spares=1) as cluster:
-        cluster.slurm.may_requeue = True
+        cluster.slurm.job.may_requeue = True
         if first_head == "dead":
             cluster.kill_node("node0")
             cluster.trains(0, attempt=2)
@@ -161,7 +161,7 @@ def test_time_limit_requeues_after_a_failover(seed, first_head):
 
 def test_job_is_requeued_if_no_node_can_start_a_head():
     with training(3, 2, orphan_timeout=60.0) as cluster:
-        cluster.slurm.may_requeue = True
+        cluster.slurm.job.may_requeue = True
         cluster.slurm.srun_fault = lambda client: 1
         cluster.kill_node("node0")
         assert_requeued(cluster)

@@ -136,7 +136,7 @@ def test_only_a_requeued_job_is_known_to_have_working_settings(restarts, code):
 
 def test_same_fault_is_not_requeued_for_ever():
     with broken("node1", hosts=2, outage=5.0) as cluster:
-        cluster.slurm.may_requeue = True
+        cluster.slurm.job.may_requeue = True
         for restarts in "12":
             cluster.ended(PATIENCE)
             assert cluster.slurm.state == "REQUEUED"

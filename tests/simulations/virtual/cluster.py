@@ -16,6 +16,8 @@ from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.core.state import RunState
+from slurm_ft.core.transitions import fold
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.event_log import log_size, read
@@ -26,7 +28,7 @@ from tests.simulations.virtual import invariants, programs
 from tests.simulations.virtual.edges import replacing, virtual_edges
 from tests.simulations.virtual.kernel import UNIX_TIME, Kernel, Process, this_process
 from tests.simulations.virtual.network import Network
-from tests.simulations.virtual.slurm import Slurm
+from tests.simulations.virtual.slurm import Job, Slurm
 from tests.simulations.virtual.sockets import Sockets
 
 SEED_VARIABLE = "SLURM_FT_TEST_SEEDS"
@@ -38,12 +40,15 @@ HISTORY_LINES = 400
 
 
 class Cluster:
-    """A job whose first head is on node0. Time passes only in `wait`, `until` and the methods that call them."""
+    """A job whose first head is on node0. Time passes only in `wait`, `until` and the methods that call them.
 
-    def __init__(self, seed: int, folder: Path, spec: RunSpec) -> None:
+    That job has no nodes for the last `vacant` replicas.
+    """
+
+    def __init__(self, seed: int, folder: Path, spec: RunSpec, vacant: int = 0) -> None:
         self.spec = spec
         self.paths = RunPaths(folder / "run")
-        self.hosts = [f"node{number}" for number in range(spec.hosts)]
+        self.hosts = [f"node{number}" for number in range(spec.hosts - vacant * spec.replica.hosts)]
         self.kernel = Kernel(seed)
         self.rng = self.kernel.rng
         self.network = Network(self.kernel)
@@ -61,9 +66,22 @@ class Cluster:
     def submit(self) -> None:
         open_run(self.paths, self.spec)
         argv = ["head", f"--run-dir={self.paths.root}", f"--hosts={','.join(self.hosts)}"]
-        environ = {"SLURM_JOB_ID": self.slurm.job, "HOME": str(self.paths.root.parent)}
+        environ = {"SLURM_JOB_ID": self.slurm.job.id, "HOME": str(self.paths.root.parent)}
         self.batch_script = self._spawn(self.hosts[0], argv, environ)
-        self.slurm.run_batch_script(self.batch_script)
+        self.slurm.run_batch_script(self.slurm.job, self.batch_script)
+
+    def join(self, hosts: list[str], **options) -> Job:
+        """Starts a further job, whose script is `exec slurm-ft join RUN`. The options are those of `Job`."""
+        job = self.slurm.start_job(hosts, **options)
+        self.kernel.trace(f"{job} arrives on {','.join(hosts)} with {options}")
+        environ = {
+            "SLURM_JOB_ID": job.id,
+            "SLURM_JOB_NODELIST": ",".join(hosts),
+            "SLURMD_NODENAME": hosts[0],
+            "HOME": str(self.paths.root.parent),
+        }
+        self.slurm.run_batch_script(job, self._spawn(hosts[0], ["join", f"--run-dir={self.paths.root}"], environ))
+        return job
 
     def resubmit(self) -> None:
         """Follows `ended`. The new job has all nodes again, and the observations are of that job alone."""
@@ -72,7 +90,7 @@ class Cluster:
         self._log_size = 0
         self.network.reboots.update(self.network.dead)
         self.network.dead.clear()
-        self.slurm.start_job(self.hosts)
+        self.slurm.job = self.slurm.start_job(self.hosts, may_requeue=self.slurm.job.may_requeue)
         self.submit()
 
     def _spawn(self, host: str, argv: Sequence[str], environ: dict[str, str]) -> Process:
@@ -96,6 +114,7 @@ class Cluster:
             inherited = f"={os.dup(descriptor)}"
             argv = [word.replace(f"={descriptor}", inherited) if "--result-fd" in word else word for word in argv]
         child = self._spawn(parent.host, argv, parent.environ if env is None else env)
+        child.job = parent.job
         child.step = parent.step
         child.blocked = set(parent.blocked) if child.role == "controller" else set()
         if hasattr(stdout, "fileno"):
@@ -174,6 +193,10 @@ class Cluster:
         matching = [event for event in self._read_log() if event.kind is kind and replica in (None, event.replica)]
         return [event for event in matching if data.items() <= event.data.items()]
 
+    def state(self) -> RunState:
+        """Replays the log."""
+        return fold(read(self.paths.events))
+
     def heads(self) -> list[str]:
         """Returns the node of each head so far."""
         return [event.data["host"] for event in self.events(Kind.HEAD_STARTED)]
@@ -207,10 +230,11 @@ class Cluster:
         return self.until(lambda: self.events(Kind.ADOPTED)[count - 1 :], within)[0]
 
     def ended(self, within: float = 120.0) -> int:
-        """Waits until the job is gone with all its processes, checks the invariants, and returns the run's code."""
+        """Waits until all jobs are gone with their processes, checks the invariants, and returns the run's code."""
         self.until(lambda: self.slurm.state != "RUNNING", within)
         for host in sorted(self.network.cut):
             self.heal(host)
+        self.until(lambda: not self.slurm.running, invariants.MAX_IDLE)
         self.until(lambda: not self.kernel.living())
         invariants.check_end(self)
         return EXIT_TRY_AGAIN if self.is_job_lost else self.events(Kind.RUN_ENDED)[0].data["code"]
@@ -270,13 +294,16 @@ def running(
 
 @contextlib.contextmanager
 def simulating(
-    seed: int, spec: RunSpec, prepare: Callable[[Cluster], contextlib.AbstractContextManager] = contextlib.nullcontext
+    seed: int,
+    spec: RunSpec,
+    prepare: Callable[[Cluster], contextlib.AbstractContextManager] = contextlib.nullcontext,
+    vacant: int = 0,
 ) -> Iterator[Cluster]:
     """Submits a run within the context `prepare`. A failure gets the seed and the end of the story as a note."""
     offset = seed_offset()
     in_memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=in_memory) as folder, _closing_descriptors(folder):
-        cluster = Cluster(seed + offset, Path(folder), spec.validate())
+        cluster = Cluster(seed + offset, Path(folder), spec.validate(), vacant)
         with virtual_edges(cluster.sockets, cluster.slurm, cluster.popen), prepare(cluster):
             try:
                 cluster.submit()

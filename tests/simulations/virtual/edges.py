@@ -34,6 +34,7 @@ from slurm_ft.controller import recorder
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.health.pairs import PairTester
+from slurm_ft.join import fit
 from slurm_ft.keeper import client as keeper_client
 from slurm_ft.keeper import held_copies, remote
 from slurm_ft.keeper import network as keeper_network
@@ -44,6 +45,7 @@ from slurm_ft.node import gpus, oom
 from slurm_ft.run_folder import lease
 from slurm_ft.slurm import client
 from slurm_ft.slurm.reader import CommandReader
+from slurm_ft.submit import placement
 from slurm_ft.train.runtime import progress
 from slurm_ft.util import processes, secrets, stdio, syscalls
 from slurm_ft.util.files import write_atomic
@@ -174,6 +176,8 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (channel.AgentClient, partial(Client, net)),
         (channel.make_keys, lambda paths: write_atomic(paths.transport_secret, bytes(32), 0o600)),
         (network.free_port, lambda *reservations: net.kernel.rng.choice(network.PORTS)),
+        (placement.head_address, lambda host, *arguments: host),
+        (fit.check_peers, lambda *arguments, **options: asyncio.sleep(1.0)),
         (peer_stream.address_towards, lambda endpoint: this_process().host),
         (state_network.select_network, lambda *arguments: state_network.StateNetwork()),
         (syscalls.ProcessHandle, stdlib.ProcessHandle),

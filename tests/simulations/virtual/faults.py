@@ -65,6 +65,10 @@ class Faults:
             return
         self._strikes.pop(0)
         self._skipped = None
+        self.strike_now(strike, actor)
+
+    def strike_now(self, strike: Strike, actor: Process | None = None) -> None:
+        """Without an `actor`, the strike must name its node."""
         if self._cluster.slurm.state == "RUNNING" and not self._cluster.events(Kind.RUN_ENDED):
             self._inject(strike, actor)
 
@@ -91,6 +95,7 @@ class Faults:
         if kind in ("kill node", "kill agent", "kill deputy") and lacks_head:  # only an agent can replace a head
             agents = [agent for agent in self._kernel.living("agent") if agent.option("replica")]
             agents += self._kernel.living("rank")  # a standby agent counts once it has ranks
+            agents = [each for each in agents if each.job is cluster.slurm.job]
             struck = set() if kind == "kill deputy" else {victim.host for victim in victims}
             has_deputy = any(deputy not in victims for deputy in self._kernel.living("deputy"))
             return has_deputy or any(each.host not in struck for each in agents)

@@ -9,10 +9,14 @@ from slurm_ft import env
 from slurm_ft.core.event_data import RecordEvent
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import lease
+from slurm_ft.slurm.hostlist import expand
 from tests.simulations.virtual.kernel import Process
 
 if TYPE_CHECKING:
     from tests.simulations.virtual.cluster import Cluster
+
+MAX_IDLE = 130.0
+"""Seconds for which a joined job may hold its nodes without a rank, or after the run."""
 
 
 def replica_of(rank: Process) -> int:
@@ -24,11 +28,16 @@ def attempt_of(rank: Process) -> int:
 
 
 def check_start(cluster: Cluster, new: Process) -> None:
-    """An epoch has one head and one controller at a time, and no replica runs twice."""
+    """An epoch has one head and one controller at a time, no replica runs twice, and each lies within one job."""
     others = [process for process in cluster.kernel.living(new.role) if process is not new]
     if new.role in ("head", "controller"):
         rivals = [other for other in others if other.option("epoch") == new.option("epoch")]
         assert not rivals, f"{new} starts in the epoch of {rivals}"
+    if new.role in ("head", "controller", "deputy"):
+        assert new.job is cluster.slurm.job, f"{new} starts in {new.job}"
+    if new.role == "srun" and new.option("replica"):
+        hosts = expand(new.option("nodelist"))
+        assert set(hosts) <= set(new.job.allocated), f"{new.job} is to start a replica on {hosts}"
     if new.role == "rank":
         # Nobody can stop the ranks of a node that is cut off. The quorum excludes them instead.
         peers = [p for p in others if replica_of(p) == replica_of(new) and not _is_out_of_reach(cluster, p)]

@@ -201,7 +201,7 @@ class Judge:
         reached = min(self._steps.values())
         problem = f"step {reached} is undone to step {step}, although: {statement.data['lines'][0]}"
         freezes = [fault.seconds for fault in self.faults if fault.kind == "freeze controller"]
-        is_unanswered = self._cluster.slurm.grace_ends and sum(freezes) >= SIGTERM_PATIENCE
+        is_unanswered = self._cluster.slurm.job.grace_ends and sum(freezes) >= SIGTERM_PATIENCE
         if loss == "nothing" or (loss == "since_snapshot" and not harmful and not is_unanswered):
             assert step >= reached, problem
         elif loss == "since_snapshot" and "at most one update" in statement.data["lines"][0]:

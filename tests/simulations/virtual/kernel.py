@@ -141,7 +141,8 @@ class Process:
         self.environ = environ
         self.code: int | None = None
         self.stopped = False
-        self.step = None  # the Slurm job step that it belongs to
+        self.job = None  # the Slurm job that it belongs to
+        self.step = None  # and the job step
         self.log = None  # the path of its output
         self.output = ""  # its output if it has no log
         self.threads: dict[Thread, None] = {}  # an ordered set

@@ -1,4 +1,4 @@
-"""The virtual programs: the real head, controller, agent and keeper, and models of the Lighthouse and a rank."""
+"""The real head, controller, agent, keeper and `join` as virtual programs, and models of the Lighthouse and a rank."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from slurm_ft import env
 from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
 from slurm_ft.core.relaunch import Origin
-from slurm_ft.errors import LaunchError, RunFailed
+from slurm_ft.errors import LaunchError, RunFailed, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
+from slurm_ft.join import guard as join_guard
+from slurm_ft.join import stay
 from slurm_ft.keeper import respawn, server
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.takeover import requeue_headless, take_over
@@ -30,6 +32,7 @@ ROLES = {
     "slurm_ft.agent.main": "agent",
     "slurm_ft.controller.lighthouse.server": "lighthouse",
     "slurm_ft.controller.main": "controller",
+    "slurm_ft.join.guard": "guard",
     "slurm_ft.keeper.server": "respawner",
     "slurm_ft.submit.takeover": "head",
 }
@@ -79,6 +82,21 @@ def head(process: Process) -> int:
             return error.exit_code
     location = HeadLocation(os.environ["SLURM_JOB_ID"], tuple(options.hosts.split(",")), process.host, process.host)
     return supervise_run(paths, location)
+
+
+def join(process: Process) -> int:
+    paths = RunPaths(_options(process).run_dir)
+    try:
+        stay.join(stay.JoinRequest(lambda: paths))
+    except UsageError as error:
+        process.kernel.trace(f"{process} raises {error!r}")
+        return error.exit_code
+    return 0
+
+
+def guard(process: Process) -> None:
+    _options(process)
+    join_guard.guard(*process.argv[3:])
 
 
 def controller(process: Process) -> int:

@@ -1,4 +1,4 @@
-"""A model of Slurm with one job at a time, with `--no-kill`, as seen through its commands."""
+"""A model of Slurm, as seen through its commands."""
 
 from __future__ import annotations
 
@@ -34,21 +34,53 @@ class Step:
     survives_nodes: bool = False
 
 
+@dataclass(eq=False)
+class Job:
+    """One start of a job. After a requeue, another has the same `id`.
+
+    Attributes:
+        allocated: Its nodes at the start. `hosts` lacks those that Slurm has removed.
+        started: The kernel's time.
+        survives_nodes: Whether it has `--no-kill`.
+        may_requeue: Whether it says so when asked. The requeued job stays in the queue, unless a story starts it.
+        signals_all: Whether its end sends SIGTERM to all processes, and not only to the script and the tasks.
+        grace_ends: A Unix time, once it is preempted.
+    """
+
+    id: str
+    allocated: tuple[str, ...]
+    started: float
+    time_limit: int | None = None
+    survives_nodes: bool = True
+    may_requeue: bool = False
+    signals_all: bool = True
+    state: str = "RUNNING"
+    grace_ends: float | None = None
+    script: Process | None = None
+    steps: list[Step] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.hosts = list(self.allocated)
+
+    def __repr__(self) -> str:
+        return f"job {self.id}"
+
+
 class Slurm:
-    """`state` is the job's state. `srun_fault` may replace a start of srun: it returns an exit code, or None."""
+    """`job` is that of the run's head. `srun_fault` may replace a start of srun: it returns an exit code, or None."""
 
     def __init__(self, network: Network, hosts: list[str], spawn: Callable[..., Process]) -> None:
         self._network = network
         self._kernel = network.kernel
         self._spawn = spawn
-        self._jobs = itertools.count(FIRST_JOB)
-        self.start_job(hosts)
+        self._ids = itertools.count(FIRST_JOB)
+        self.jobs: dict[str, Job] = {}  # the latest start of each
+        self.job = self.start_job(hosts)
         self.is_up = True
-        self.may_requeue = False  # the requeued job stays in the queue
-        self.query_delay = 0.0  # seconds until it says so
+        self.query_delay = 0.0  # seconds until it says that a job is preempted
         self.detached: set[int] = set()  # srun clients whose watchdog was killed
         self.srun_fault: Callable[[Process], int | None] = lambda client: None
-        self.on_job_end: Callable[[], None] = lambda: None
+        self.on_job_end: Callable[[], None] = lambda: None  # of the head's job
         self.has_rate_limit = False  # Slurm's default: 30 requests, and two more each second
         self.tokens = 30.0
         self.throttled = 0  # the number of requests that were refused
@@ -88,46 +120,57 @@ class Slurm:
                 client.write(f"{client.role}: RPC rate limited {refusals} time(s). Sleeping then trying again.")
             sleep(refusals)
 
-    # The job
+    # Jobs
 
-    def start_job(self, hosts: list[str]) -> None:
-        self.job = str(next(self._jobs))
-        self.hosts = list(hosts)
-        self.state = "RUNNING"
-        self.grace_ends: float | None = None  # a Unix time, once the job is preempted
-        self.steps: list[Step] = []
+    @property
+    def state(self) -> str:
+        return self.job.state
 
-    def run_batch_script(self, script: Process) -> None:
-        job = self.job
+    @property
+    def running(self) -> list[Job]:
+        return [job for job in self.jobs.values() if job.state == "RUNNING"]
 
+    def start_job(self, hosts: list[str], id: str = "", **options) -> Job:
+        job = Job(id or str(next(self._ids)), tuple(hosts), self._kernel.now, **options)
+        self.jobs[job.id] = job
+        if job.time_limit is not None:
+            self._kernel.after(job.time_limit, partial(self.end_job, job, "TIMEOUT"))
+        return job
+
+    def processes_of(self, job: Job) -> list[Process]:
+        return [process for process in self._kernel.living() if process.job is job]
+
+    def run_batch_script(self, job: Job, script: Process) -> None:
         def report() -> None:
+            if script.host in self._network.dead:  # a reboot does not make up for that
+                return
             state = "FAILED" if script.code else "COMPLETED"
-            self._when(partial(self._answers, script.host), partial(self._end_if_current, job, state))
+            self._when(partial(self._answers, script.host), partial(self.end_job, job, state))
 
+        job.script = script
+        script.job = job
         script.on_exit.append(report)
 
-    def _end_job(self, state: str) -> None:
-        if self.state != "RUNNING":
+    def end_job(self, job: Job, state: str) -> None:
+        if job.state != "RUNNING":
             return
-        self.state = state
-        self._kernel.trace(f"the job is {state}")
-        self.on_job_end()
-        for process in self._kernel.living():
-            self._signal(process, signal.SIGCONT, signal.SIGTERM)
+        job.state = state
+        self._kernel.trace(f"{job} is {state}")
+        if job is self.job:
+            self.on_job_end()
+        for process in self.processes_of(job):
+            is_task = process is job.script or (process.step is not None and process in process.step.tasks)
+            if job.signals_all or is_task:
+                self._signal(process, signal.SIGCONT, signal.SIGTERM)
             self._kernel.after(KILL_WAIT, partial(self._signal, process, signal.SIGKILL))
 
-    def preempt(self, grace_ends: float) -> None:
+    def preempt(self, grace_ends: float, job: Job | None = None) -> None:
         """Begins a grace time. As with proctrack/cgroup, only the tasks of the job steps get the signal."""
-        self.grace_ends = grace_ends
-        for step in self.steps:
+        job = job or self.job
+        job.grace_ends = grace_ends
+        for step in job.steps:
             self._signal_step(step, signal.SIGTERM)
-        self._kernel.after(
-            grace_ends - UNIX_TIME - self._kernel.now, partial(self._end_if_current, self.job, "PREEMPTED")
-        )
-
-    def _end_if_current(self, job: str, state: str) -> None:
-        if job == self.job:
-            self._end_job(state)
+        self._kernel.after(grace_ends - UNIX_TIME - self._kernel.now, partial(self.end_job, job, "PREEMPTED"))
 
     def _signal(self, process: Process, *numbers: int) -> None:
         def deliver() -> None:
@@ -138,17 +181,16 @@ class Slurm:
         self._kernel.after(self._kernel.latency(), partial(self._when, reachable, deliver))
 
     def notice_dead_node(self, host: str) -> None:
-        job = self.job
-
-        def remove() -> None:
-            if job != self.job:
-                return
-            self.hosts.remove(host)
-            for step in self.steps:
+        def remove(job: Job) -> None:
+            job.hosts.remove(host)
+            for step in job.steps:
                 if not step.survives_nodes and any(task.host == host for task in step.tasks):
                     self._signal_step(step, signal.SIGKILL)
+            if not job.survives_nodes or not job.hosts:
+                self.end_job(job, "NODE_FAIL")
 
-        self._kernel.after(SLURMD_TIMEOUT, partial(self._when, lambda: self.is_up, remove))
+        for job in (job for job in self.jobs.values() if host in job.hosts):
+            self._kernel.after(SLURMD_TIMEOUT, partial(self._when, lambda: self.is_up, partial(remove, job)))
 
     # Job steps
 
@@ -156,10 +198,8 @@ class Slurm:
         for task in step.tasks:
             self._signal(task, number)
 
-    def _is_listed(self, step: Step) -> bool:
-        return any(
-            task.host in self.hosts and (task.alive or not self._network.is_up(task.host)) for task in step.tasks
-        )
+    def _is_listed(self, job: Job, step: Step) -> bool:
+        return any(task.host in job.hosts and (task.alive or not self._network.is_up(task.host)) for task in step.tasks)
 
     def _clean_up(self, task: Process) -> None:
         """slurmstepd kills what a task leaves behind, including srun clients together with their watchdogs."""
@@ -172,49 +212,51 @@ class Slurm:
         if (code := self.srun_fault(client)) is not None:
             return code
         hosts = expand(client.option("nodelist"))
-        error = self._create_step(client, hosts)
+        job = self.jobs[client.option("jobid")]
+        error = self._create_step(client, job, hosts)
         if error:
             client.write(f"srun: error: {error}")
             return EXIT_LAUNCH
         survives_nodes = "--no-kill" in client.argv
-        step = Step(f"{self.job}.{len(self.steps)}", client.option("job-name"), survives_nodes=survives_nodes)
-        self.steps.append(step)
+        step = Step(f"{job.id}.{len(job.steps)}", client.option("job-name"), survives_nodes=survives_nodes)
+        job.steps.append(step)
         if "--verbose" in client.argv:
             client.write(f"srun: launching StepId={step.id} on host {compress(hosts)}")
         command = next(index for index, word in enumerate(client.argv) if index and not word.startswith("--"))
         for host in hosts:
             environ = {**client.environ, "SLURMD_NODENAME": host, "SLURM_STEP_ID": step.id.partition(".")[2]}
             task = self._spawn(host, client.argv[command:], environ)
+            task.job = job
             task.step = step
             task.on_exit.append(partial(self._clean_up, task))
             step.tasks.append(task)
         client.handlers[signal.SIGTERM] = partial(self._signal_step, step, signal.SIGKILL)
         client.on_exit.append(partial(self._watchdog, client, step))
-        return self._wait_for_tasks(client, step)
+        return self._wait_for_tasks(client, job, step)
 
-    def _create_step(self, client: Process, hosts: list[str]) -> str:
+    def _create_step(self, client: Process, job: Job, hosts: list[str]) -> str:
         if not self._connect(client):
-            return f"Unable to confirm allocation for job {self.job}: {UNREACHABLE}"
-        if self.state != "RUNNING":
-            return f"Unable to create step for job {self.job}: Job/step already completing or completed"
-        if not set(hosts) <= set(self.hosts):
-            return f"Unable to create step for job {self.job}: Requested node configuration is not available"
+            return f"Unable to confirm allocation for job {job.id}: {UNREACHABLE}"
+        if job.state != "RUNNING":
+            return f"Unable to create step for job {job.id}: Job/step already completing or completed"
+        if not set(hosts) <= set(job.hosts):
+            return f"Unable to create step for job {job.id}: Requested node configuration is not available"
         if down := [host for host in hosts if not self._network.is_up(host)]:
             sleep(10.0)
-            return f"Task launch for StepId={self.job}.0 failed on node {down[0]}: No route to host"
+            return f"Task launch for StepId={job.id}.0 failed on node {down[0]}: No route to host"
         return ""
 
     def _watchdog(self, client: Process, step: Step) -> None:
         if client.code < 0 and client.pid not in self.detached and self._answers(client.host):
             self._signal_step(step, signal.SIGKILL)
 
-    def _wait_for_tasks(self, client: Process, step: Step) -> int:
+    def _wait_for_tasks(self, client: Process, job: Job, step: Step) -> int:
         running = list(step.tasks)
         code = 0
         while running:
             sleep(0.5)
             for task in list(running):
-                if task.host not in self.hosts and self._answers(client.host):
+                if task.host not in job.hosts and self._answers(client.host):
                     client.write(f"srun: error: Node failure on {task.host}")
                 elif task.alive or not self._network.connects(task.host, client.host):
                     continue
@@ -232,18 +274,19 @@ class Slurm:
         if not self._connect(client):
             client.write(f"{program}: error: {UNREACHABLE}")
             return 1
+        job = self.jobs[client.option("jobs", client.job.id)]
         if program == "scancel":
             self._scancel(arguments[-1], client.option("signal"))
         elif program == "sinfo":
-            client.write("\n".join(f"{host}|allocated|none" for host in self.hosts))
+            client.write("\n".join(f"{host}|allocated|none" for each in self.jobs.values() for host in each.hosts))
         elif arguments == ["show", "config"]:
             client.write(f"SlurmctldParameters     = {'rl_enable' if self.has_rate_limit else '(null)'}")
         elif arguments[0] == "requeue":
-            self._end_job("REQUEUED")
+            self.end_job(self.jobs[arguments[1]], "REQUEUED")
         elif arguments[-1].startswith("--format=%D|") or "--json" in arguments:  # excluded nodes, or the JSON plugin
             return 1
         elif "--steps" in arguments:
-            for step in filter(self._is_listed, self.steps):
+            for step in filter(partial(self._is_listed, job), job.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")
         elif "--states=PENDING" in arguments:
             pass  # no job depends on this one
@@ -251,18 +294,26 @@ class Slurm:
             client.write("UNLIMITED|(null)")
         elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:
             sleep(self.query_delay)
-            client.write(f"{self.state}|1|{self.grace_ends:.0f}|" if self.grace_ends else f"{self.state}|N/A|NONE|")
+            client.write(f"{job.state}|1|{job.grace_ends:.0f}|" if job.grace_ends else f"{job.state}|N/A|NONE|")
         elif f"--Format={rows.JOB_FORMAT}" in arguments:
-            nodes = f"{len(self.hosts)}|{compress(self.hosts)}"
-            state = "COMPLETING" if self.state == "REQUEUED" else self.state
-            client.write(f"{self.job}|{self.job}|{state}|None|{nodes}|UNLIMITED|UNLIMITED|0|{self.may_requeue:d}|0:0|")
+            client.write(self._describe(job))
         else:
             assert program == "scontrol", f"the model of Slurm does not know {client.argv}"
         return 0
 
+    def _describe(self, job: Job) -> str:
+        nodes = f"{len(job.hosts)}|{compress(job.hosts)}"
+        state = "COMPLETING" if job.state == "REQUEUED" else job.state
+        times = "UNLIMITED|UNLIMITED"
+        if job.time_limit is not None:
+            left = max(0, math.floor(job.started + job.time_limit - self._kernel.now))
+            times = "|".join(f"{seconds // 60}:{seconds % 60:02d}" for seconds in (job.time_limit, left))
+        return f"{job.id}|{job.id}|{state}|None|{nodes}|{times}|0|{job.may_requeue:d}|0:0|"
+
     def _scancel(self, target: str, signal_name: str | None) -> None:
-        if target == self.job:
-            self._end_job("CANCELLED")
-        for step in self.steps:
+        job = self.jobs[target.partition(".")[0]]
+        if target == job.id:
+            self.end_job(job, "CANCELLED")
+        for step in job.steps:
             if step.id == target:
                 self._signal_step(step, signal.Signals[f"SIG{signal_name}"])

@@ -171,6 +171,9 @@ class Popen:
         output = self._process.output.encode()
         return (b"", output) if failed else (output, b"")
 
+    def terminate(self) -> None:
+        self._process.signal(signal.SIGTERM)
+
     def kill(self) -> None:
         self._process.signal(signal.SIGKILL)
 

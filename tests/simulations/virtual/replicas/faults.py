@@ -7,7 +7,10 @@ from tests.simulations.virtual.invariants import replica_of
 
 
 class Faults(faults.Faults):
-    """`kill peers` strikes the ranks of all other replicas, and the host `head` is the node of the newest head."""
+    """`kill peers` strikes the ranks of all other replicas, and `kill job` all processes of the node's job.
+
+    The host `head` is the node of the newest head.
+    """
 
     def _inject(self, strike, actor):
         if strike.host == "head":
@@ -16,13 +19,17 @@ class Faults(faults.Faults):
 
     def _is_survivable(self, kind, victims):
         """Once all agents have exited, the controller ends its deputy, so nobody could replace a lost head."""
-        has_only_head = not self._kernel.living("agent") and bool(self._loop.judge.attempts)
+        agents = [agent for agent in self._kernel.living("agent") if agent.job is self._cluster.slurm.job]
+        has_only_head = not agents and bool(self._loop.judge.attempts)
         return not (kind == "kill node" and has_only_head) and super()._is_survivable(kind, victims)
 
     def _victims(self, role, host, actor):
         if role == "peers":
             spared = {replica_of(rank) for rank in self._kernel.living("rank", host=host)}
             return [rank for rank in self._kernel.living("rank") if replica_of(rank) not in spared]
+        if role == "job":
+            slurm = self._cluster.slurm
+            return [process for job in slurm.running if host in job.hosts for process in slurm.processes_of(job)]
         if role == "lighthouse":
             return self._kernel.living(role)
         return super()._victims(role, host, actor)
@@ -31,7 +38,8 @@ class Faults(faults.Faults):
         training = self._loop
         training.judge.struck(kind, host, victims)
         if kind in ("link-error", "link-silent", "all-links-error", "all-links-silent"):
-            hosts = self._cluster.hosts if kind.startswith("all") else [host]
+            nodes = [each for job in self._cluster.slurm.running for each in job.allocated]
+            hosts = nodes if kind.startswith("all") else [host]
             links = [(each, kind.endswith("error")) for each in hosts]
             training.links.dead += links
             return [partial(training.links.dead.remove, link) for link in links]

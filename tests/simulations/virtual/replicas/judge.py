@@ -72,6 +72,9 @@ class Judge:
                     attempt.has_finished = False
                     attempt.was_killed = True
 
+    def was_struck(self, attempt):
+        return not self._killed.isdisjoint(attempt.processes)
+
     def _has_unreported_exit(self, attempt, host):
         """If its node dies then, nobody can tell that a rank has finished, and was not killed."""
         exits = self.cluster.events(Kind.RANK_DONE, attempt.replica, attempt=attempt.number)
@@ -119,7 +122,7 @@ class Judge:
         if attempt.has_ended:
             return
         attempt.ended_at = self._kernel.now
-        attempt.has_finished = process.code == 0
+        attempt.has_finished = process.code == 0 and not process.witness.is_interrupted
         attempt.was_killed = process in self._killed
         state = attempt.state
         others = [other for other in self._holders if other is not attempt]
@@ -150,8 +153,7 @@ class Judge:
         for attempt in self.attempts.values():
             has_trained = bool(attempt.committed_at)  # the peers may finish during a joiner's transfer
             has_crashed = any(process.code == 1 for process in attempt.processes) and not self._was_stopped(attempt)
-            was_struck = not self._killed.isdisjoint(attempt.processes)
-            was_struck = was_struck or exemptions.has_hung(self, attempt)
+            was_struck = self.was_struck(attempt) or exemptions.has_hung(self, attempt)
             is_planned = self.training.script.export_fails and attempt.replica == 0
             assert not (has_trained and has_crashed) or was_struck or is_planned, f"{attempt} crashes without a fault"
 

@@ -14,6 +14,7 @@ from slurm_ft.train.replicas.local_sgd import DiLoCo
 from slurm_ft.train.replicas.manager import Manager, PeerTransport
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+from slurm_ft.train.replicas.optimizer.saving import Save
 from slurm_ft.train.runtime import progress, timeouts
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.monitors.weights import LoadTracker, WeightMonitor
@@ -142,6 +143,9 @@ class Loop:
         elif self.script.peers_write:
             self.write(f"{self.training.final_path}-{self.info.replica}")
 
+    def end_by_sigterm(self):
+        self.witness.is_interrupted = True
+
     def shared_weights(self):
         return self.weights()
 
@@ -206,6 +210,14 @@ class OptimizerLoop(Loop):
             raise FileNotFoundError("no folder for the export")
         if self.info.replica == 0:
             self.training.exported = self.witness.state
+
+    def end_by_sigterm(self):
+        """After a `break`, it does what early_end.py does when the script has succeeded."""
+        super().end_by_sigterm()
+        if self.script.on_sigterm == "break":
+            progress.send("loop", has_left=True)
+            final_path = self.training.final_path
+            Save(self._replicated.sync, this_process().checkpoints, final_path, True, True, is_implied=True).run()
 
 
 class TorchftLoop(Loop):

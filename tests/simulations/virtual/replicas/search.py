@@ -4,6 +4,7 @@
 
 It prints each violation (judge.py) with its seed, and exits with 1 if there is one. It also counts the runs that have
 needed each exemption (exemptions.py). To see what has happened in a run, pass its seed, the count 1 and --story.
+Seeds from 1,000,000 to 1,999,999 also draw jobs that join and leave (jobs.py, job_judge.py).
 """
 
 import argparse
@@ -17,10 +18,13 @@ from typing import NamedTuple
 
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.replicas.faults import Faults
+from tests.simulations.virtual.replicas.job_judge import JobJudge
+from tests.simulations.virtual.replicas.jobs import ABRUPT, ANNOUNCED, FAULT, Moment, Queue, Visit
 from tests.simulations.virtual.replicas.judge import AWAITED
 from tests.simulations.virtual.replicas.loops import LOOPS
 from tests.simulations.virtual.replicas.training import FOR_GOOD, OUTAGE_TIMEOUT, Delay, Script, replicating
 
+SEEDS_WITH_JOBS = range(1_000_000, 2_000_000)
 HANG_PERIOD = 7
 LINK_PERIOD = 17
 HEALTHY_PERIOD = 6
@@ -53,6 +57,8 @@ class Plan(NamedTuple):
 def plan_of(seed):
     """Returns the plan of a seed. The search adds `comparing_weights`, and to an odd seed `previewing_weights`."""
     plan = draw(seed)
+    if seed in SEEDS_WITH_JOBS:
+        return with_jobs(seed, plan)
     if seed % HANG_PERIOD == 0:
         return with_hangs(seed, plan)
     if seed % LINK_PERIOD == 0:
@@ -164,6 +170,64 @@ def without_faults(seed, plan):
     return Plan(replace(script, delays=tuple(delays)), [])
 
 
+def with_jobs(seed, plan):
+    """Returns a longer training that lacks replicas, with jobs that come and go. A third of these have no fault."""
+    rng = random.Random(f"jobs {seed}")
+    has_faults = rng.random() < 2 / 3
+    replicas = min(plan.script.replicas, 4)
+    vacant = rng.randrange(0 if has_faults else 1, replicas)
+    script = replace(
+        plan.script,
+        replicas=replicas,
+        vacant=vacant,
+        spares=0 if vacant else plan.script.spares,
+        min_replicas=rng.choice([1, 1, replicas - vacant]),
+        steps=rng.choice([15, 25, 35]),
+        step_seconds=0.7 if plan.script.has_intervals else rng.choice([1.5, 2.2]),
+        delays=(),
+    )
+    strikes = [_draw_strike_with_jobs(rng, script) for _ in range(rng.choice([0, 1, 1, 2]) if has_faults else 0)]
+    if not vacant:
+        strikes.insert(0, Strike("kill node", "begins step 3", host=f"node{rng.randrange(replicas * script.nodes)}"))
+    first = _draw_visit(rng, script, has_faults)._replace(arrives=Moment("", rng.uniform(0.0, 8.0)))
+    others = [_draw_visit(rng, script, has_faults) for _ in range(rng.choice([0, 1, 1, 2, 3]))]
+    return Plan(replace(script, visits=(first, *others)), strikes)
+
+
+def _draw_strike_with_jobs(rng, script):
+    """Favors failovers, and the loss of the replicas in the head's job."""
+    anchor = rng.choice([f"begins step {rng.randint(5, script.steps)}"] * 3 + ["is being healed"])
+    strike = _draw_strike(rng, script, anchor)
+    joined_node = f"node{(script.replicas - script.vacant) * script.nodes}"
+    favored = [("kill node", "head"), ("kill controller", ""), ("kill peers", joined_node), ("time-limit", "")]
+    if rng.random() < 0.5:
+        ((kind, host),) = rng.choices(favored, [3, 2, 2, 1])
+        return strike._replace(kind=kind, host=host)
+    return strike
+
+
+def _draw_visit(rng, script, has_faults):
+    ending = rng.choice(["", *ANNOUNCED, *(ABRUPT if has_faults else ())])
+    return Visit(
+        nodes=rng.choice([script.nodes] * 3 + [2 * script.nodes, script.nodes + 1, 1]),
+        arrives=_draw_moment(rng, script, has_faults),
+        ending=ending,
+        ends=Moment("", rng.uniform(25.0, 40.0)) if ending == "time-limit" else _draw_moment(rng, script, has_faults),
+        reuses_nodes=rng.random() < 0.6,
+        returns=rng.random() < 0.5,
+        survives_nodes=rng.random() < 0.5,
+        seconds=rng.choice([7.0, 15.0, 45.0]),
+    )
+
+
+def _draw_moment(rng, script, has_faults):
+    """A failover takes up to 20 s, and a job needs about ten to heal."""
+    brief = ["is being healed", "resumes", f"votes on step {rng.randint(script.steps - 6, script.steps)}"]
+    brief += ["writes a checkpoint"] * 2 if script.save_every else []
+    moments = [Moment(rng.choice(brief), rng.choice([0.0, rng.random()])), Moment("", rng.uniform(0.0, 40.0))]
+    return rng.choice(moments + [Moment(FAULT, 20.0 * rng.random() ** 2)] * has_faults)
+
+
 def draw_faults(seed):
     """Returns a plan with fast steps, whose faults gather around one of them."""
     rng = random.Random(seed)
@@ -217,11 +281,15 @@ def play(seed, plan, tells_story=False):
     with replicating(seed, plan.script) as training:
         cluster = training.cluster
         training.faults = Faults(training, plan.strikes)
+        training.queue = Queue(training)
+        job_judge = JobJudge(training)
         while cluster.slurm.state == "RUNNING":
             cluster.wait(1.0)
             training.judge.check_progress()
+            job_judge.check_progress()
         training.code = cluster.ended()
         training.judge.check_end(training.code)
+        job_judge.check_end(training.code)
         story = cluster.story() if tells_story else []
     for line in story:
         print(line[:240])
@@ -237,6 +305,7 @@ def main():
     gc.freeze()  # see tests/simulations/virtual/search.py
     gc.disable()
     injected = Counter()
+    endings = Counter()
     codes = Counter()
     exempted = defaultdict(list)
     began = time.process_time()
@@ -252,10 +321,12 @@ def main():
         except Exception as error:
             if options.story:
                 raise
-            kinds = ", ".join(each.kind for each in plan.strikes)
+            jobs = (f"job: {visit.ending or 'stays'}" for visit in plan.script.visits)
+            kinds = ", ".join([*(each.kind for each in plan.strikes), *jobs])
             print(f"seed {seed} ({plan.script.loop}; {kinds}): {error!r}", flush=True)
             continue
         injected.update(training.faults.injected)
+        endings.update(training.queue.endings.get(job, "none") for job in training.queue.started)
         codes[training.code] += 1
         for name in training.judge.exempted:
             exempted[name].append(seed)
@@ -263,6 +334,8 @@ def main():
     violations = options.count - codes.total()
     print(f"{options.count} runs in {time.process_time() - began:.0f} CPU seconds, {violations} violations")
     print(f"exit codes: {dict(codes.most_common())}\n{injected.total()} faults: {dict(injected.most_common())}")
+    if endings:
+        print(f"{endings.total()} jobs, by their endings: {dict(endings.most_common())}")
     for name, seeds in sorted(exempted.items()):
         print(f"exemption {name}: {len(seeds)} runs, such as {seeds[:3]}")
     return int(violations > 0)

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import math
 import os
+import signal
 import traceback
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -33,6 +34,7 @@ from tests.simulations.virtual.cluster import simulating
 from tests.simulations.virtual.invariants import replica_of
 from tests.simulations.virtual.kernel import pause, sleep, this_process
 from tests.simulations.virtual.replicas.edges import OWN_ATTRIBUTES, torchft_edges
+from tests.simulations.virtual.replicas.jobs import Visit
 from tests.simulations.virtual.replicas.judge import Judge
 from tests.simulations.virtual.replicas.links import Links, Ranks
 from tests.simulations.virtual.replicas.loops import LOOPS
@@ -83,6 +85,7 @@ class Script:
 
     Attributes:
         nodes: The nodes of each replica, with one rank on each.
+        vacant: The replicas for which the head's job has no nodes.
         save_every: The steps between checkpoints, or 0 for only those that are requested.
         loop: A key of LOOPS.
         steps: The number of sync steps. With DiLoCo, each has `interval` training steps of `step_seconds`.
@@ -107,10 +110,14 @@ class Script:
         broken_mounts: The replicas that can write only the final model.
         compares_weights: Whether the ranks send fingerprints of their weights.
         previews_weights: Whether a joining ReplicatedOptimizer first fetches a peer's weights, as under `steps()`.
+        on_sigterm: How its own handler of SIGTERM ends it after the step: by "exit" with code 0, or by a "break" out
+            of `optimizer.steps`.
+        visits: The jobs that join the run.
     """
 
     replicas: int = 3
     nodes: int = 1
+    vacant: int = 0
     spares: int = 0
     min_replicas: int = 1
     steps: int = 9
@@ -142,8 +149,10 @@ class Script:
     broken_mounts: tuple[int, ...] = ()
     compares_weights: bool = False
     previews_weights: bool = False
+    on_sigterm: str = ""
     corruptions: tuple[Corruption, ...] = ()
     delays: tuple[Delay, ...] = ()
+    visits: tuple[Visit, ...] = ()
 
     @property
     def has_own_manager(self):
@@ -272,6 +281,9 @@ class Training:
             loop.resume(last.path)
         pause("resumes")
         loop.begin()
+        signals = []
+        if script.on_sigterm:
+            signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
         while loop.current_step() < script.steps:
             pause(f"begins step {loop.current_step() + 1}")
             with local_saver().runner.postponing():  # titan reports a step as it heals, but has no `on_save`
@@ -283,6 +295,9 @@ class Training:
                 progress.report(step=loop.current_step(), total_steps=script.steps if script.reports_total else None)
             if committed and any(delay.ends_loop for delay in self.delay(loop.current_step())):
                 break
+            if signals:
+                loop.end_by_sigterm()
+                return
         pause("has trained")
         loop.finish()
 
@@ -361,5 +376,5 @@ class Training:
 @contextlib.contextmanager
 def replicating(seed, script):
     """Submits the script."""
-    with simulating(seed, script.spec(), lambda cluster: Training(cluster, script).installed()) as cluster:
+    with simulating(seed, script.spec(), lambda each: Training(each, script).installed(), script.vacant) as cluster:
         yield cluster.training

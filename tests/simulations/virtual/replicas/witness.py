@@ -68,6 +68,7 @@ class Witness:
         self.manager = None
         self.state = UNTRAINED
         self.has_left = False
+        self.is_interrupted = False  # its script ends with code 0 before the training does
         self.votes = []
         self.inner_origin = None
         self.offset = 0.0  # of its weights, from a corruption until the next heal

@@ -80,7 +80,7 @@ def _jobs_to_cancel(paths: RunPaths, status: RunStatus, cluster: str) -> tuple[s
     # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
     chain = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
     # Joined jobs come last: the run would try to go on without them.
-    joined = _joined_jobs(paths, (*joined_jobs.IN_RUN, joined_jobs.QUEUED), cluster)
+    joined = _joined_jobs(paths, (*joined_jobs.IN_RUN, *joined_jobs.AWAITED), cluster)
     return other_jobs(paths, status, job, cluster) + chain + joined
 
 

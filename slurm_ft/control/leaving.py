@@ -37,7 +37,7 @@ def find_job(paths: RunPaths, watch: RunWatch, job_id: str) -> JoinedJob:
     job = next((job for job in watch.ledger.state.joined_jobs if job.slurm_id == job_id), None)
     scancel = f"if the job is still running or queued, `scancel {job_id}` ends it"
     if job is None or row.state not in joined_jobs.IN_RUN:
-        raise RunFailed(f"job {job_id} is not in {run}: {row.reason}", scancel)
+        raise RunFailed(f"job {job_id} is not in {run}: its state is {row.state} ({row.reason})", scancel)
     if liveness.is_alive(paths, status, now) is False:
         raise RunFailed(f"{run} has no live controller", scancel)
     return job

@@ -24,8 +24,10 @@ LEFT = "LEFT"
 LOST = "LOST"
 ENDED = "ENDED"
 REFUSED = "REFUSED"
+SUBMITTED = "SUBMITTED"
 QUEUED = "QUEUED"
 IN_RUN = (JOINED, LEAVING)
+AWAITED = (SUBMITTED, QUEUED)
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,8 @@ class JoinedJobRow:
 
     Attributes:
         job_id: The job's ID.
-        state: `JOINED`, `LEAVING`, `LEFT`, `LOST`, `ENDED` (with the head's job), `REFUSED` or `QUEUED`.
+        state: `JOINED`, `LEAVING`, `LEFT`, `LOST`, `ENDED` (with the head's job), `REFUSED` or `QUEUED`. A job of
+            `--replenish` is `SUBMITTED` until it joins, unless Slurm is known to have it in the queue.
         reason: Why it is in this state, for display.
         hosts: The nodes that it has given to the run.
         replicas: The replicas that it runs or, once it is gone, has run.
@@ -63,7 +66,10 @@ def rows_of(ledger: Ledger, updated: float | None = None) -> tuple[JoinedJobRow,
         end = max(session.last, updated or 0.0) if is_open else session.last
         rows += [_of_stay(stay, end, ledger.state if is_open else None) for stay in session.holdings.stays.values()]
         rows += map(_of_refusal, session.holdings.refusals)
-    return tuple(sorted(rows, key=lambda row: row.started or 0.0))
+    rows.sort(key=lambda row: row.started or 0.0)
+    has_appeared = {row.job_id for row in rows}
+    submitted = (job for job in ledger.state.submissions.jobs if job not in has_appeared)
+    return *rows, *(JoinedJobRow(job, SUBMITTED, "--replenish has submitted it") for job in submitted)
 
 
 def _of_stay(stay: Stay, end: float, state: RunState | None) -> JoinedJobRow:
@@ -97,9 +103,9 @@ def _of_refusal(event: Event) -> JoinedJobRow:
 
 
 def may_be_queued(rows: Sequence[JoinedJobRow]) -> list[str]:
-    """Returns the Slurm jobs that have had a stay and are not in the run now. Only Slurm knows if they will be back."""
-    gone = {row.job_id: row.state in (LEFT, LOST, ENDED) for row in rows}  # the last row counts
-    return [job for job, is_gone in gone.items() if is_gone and is_slurm_job(job)]
+    """Returns the Slurm jobs that were submitted for the run or have left it. Only Slurm knows if they will come."""
+    states = {row.job_id: row.state for row in rows}  # the last row counts
+    return [job for job, state in states.items() if state in (LEFT, LOST, ENDED, SUBMITTED) and is_slurm_job(job)]
 
 
 def is_slurm_job(job_id: str) -> bool:
@@ -107,21 +113,25 @@ def is_slurm_job(job_id: str) -> bool:
 
 
 def with_queued(rows: Sequence[JoinedJobRow], queue: Mapping[str, QueuedJob]) -> tuple[JoinedJobRow, ...]:
-    """Adds a row for each job that was requeued after its stay, and is waiting."""
-    listed = (queue[job] for job in may_be_queued(rows) if job in queue)
-    return *rows, *(_of_queued(job) for job in listed if _is_requeued(job))
+    """Adds the jobs that wait in the queue, for their first stay or after a requeue. Drops those that never came."""
+    listed = {job: queue[job] for job in may_be_queued(rows) if job in queue and not _has_ended(queue[job])}
+    rows = [row for row in rows if row.state != SUBMITTED or row.job_id in listed]
+    submitted = {row.job_id for row in rows if row.state == SUBMITTED}
+    # An unrelated job may have got the ID of one that has left, so the state is not enough.
+    own = (job for job in listed.values() if job.requeues or job.job_id in submitted)
+    return keep_queued(rows, [_of_queued(job) for job in own if not job.state.state.running])
 
 
 def keep_queued(rows: Sequence[JoinedJobRow], queried: Sequence[JoinedJobRow]) -> tuple[JoinedJobRow, ...]:
-    """Adds the waiting jobs among the rows of an earlier query, unless they have joined since."""
+    """Adds the waiting jobs among the rows of a query, unless they have joined since."""
     away = may_be_queued(rows)
-    return *rows, *(row for row in queried if row.state == QUEUED and row.job_id in away)
+    queued = {row.job_id: row for row in queried if row.state == QUEUED and row.job_id in away}
+    return *(row for row in rows if row.state != SUBMITTED or row.job_id not in queued), *queued.values()
 
 
-def _is_requeued(job: QueuedJob) -> bool:
-    # It is COMPLETING at first. An unrelated job may have got its ID, so the state is not enough.
-    state = job.state
-    return job.requeues > 0 and not (state.state.running or state.state.final or state.cancelled)
+def _has_ended(job: QueuedJob) -> bool:
+    """A job that is being requeued is COMPLETING, which does not count."""
+    return job.state.state.final or job.state.cancelled
 
 
 def _of_queued(job: QueuedJob) -> JoinedJobRow:
@@ -148,7 +158,7 @@ def cells(rows: Sequence[JoinedJobRow]) -> list[list[str]]:
 
 def lines(rows: Sequence[JoinedJobRow], recent: int) -> list[str]:
     """Returns a blank line and the table, if there are rows. Of the jobs that are gone, it has the `recent` ones."""
-    gone = [row for row in rows if row.state not in (*IN_RUN, QUEUED)]
+    gone = [row for row in rows if row.state not in (*IN_RUN, *AWAITED)]
     hidden = gone[: max(0, len(gone) - recent)]
     shown = [row for row in rows if row not in hidden]
     return ["", *text.table(COLUMNS, cells(shown), ("ELAPSED",))] if shown else []
@@ -161,7 +171,7 @@ def node_hours_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
 
 def summary_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
     """Returns one line on the jobs that are in the run or are waiting to join it, for views without the table."""
-    current = [f"{row.job_id} ({row.state.lower()})" for row in rows if row.state in (*IN_RUN, QUEUED)]
+    current = [f"{row.job_id} ({row.state.lower()})" for row in rows if row.state in (*IN_RUN, *AWAITED)]
     return [f"further jobs: {', '.join(current)}"] if current else []
 
 

@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.control import commands as control
+from slurm_ft.core.events import Kind
 from slurm_ft.slurm.commands import CommandResult, Commands
 from tests.support.histories import write_run
 from tests.support.joined_world import JoinedWorld
@@ -62,6 +63,14 @@ def test_cancel_ends_the_head_first_and_then_the_joined_jobs(tmp_path, slurm, wo
     slurm.queue = queue
     assert invoke("cancel", write_run(tmp_path / "run", world.recorded).root).exit_code == 0
     assert slurm.cancelled == ["4711", "4800_1", *waiting]
+
+
+@pytest.mark.parametrize(("state", "submitted"), [("PENDING", ["4900"]), ("RUNNING", ["4900"]), ("FAILED", [])])
+def test_cancel_ends_the_job_of_replenish_before_it_has_joined(tmp_path, slurm, world, state, submitted):
+    world.take(Kind.JOB_SUBMITTED, job_id="4900", nodes=1)
+    slurm.queue = f"4900|4900|{state}|0|N/A|None|\n"
+    invoke("cancel", write_run(tmp_path / "run", world.recorded).root)
+    assert slurm.cancelled == ["4711", "4800_1", *submitted]
 
 
 def test_stop_cancels_only_the_job_that_waits(tmp_path, slurm, world):
@@ -122,7 +131,7 @@ def test_leave_waits_for_the_outcome(tmp_path, world, monkeypatch, answer, code,
     [
         ("4711", True, 2, "job 4711 has the head of run", "`slurm-ft stop`"),
         ("4999", True, 2, "job 4999 has not joined", "its joined jobs are: 4800_1"),
-        ("4712", True, 1, "job 4712 is not in run run: its time limit is near", "`scancel 4712`"),
+        ("4712", True, 1, "job 4712 is not in run run: its state is LEFT", "`scancel 4712`"),
         ("4800_1", False, 1, "has no live controller", "`scancel 4800_1`"),
     ],
 )

@@ -124,6 +124,20 @@ def test_status_lists_each_stay_a_refusal_and_a_job_that_will_be_back(tmp_path, 
     assert "further jobs: 4713 (joined), 4712 (queued)" in Watch(paths).poll().notes
 
 
+@pytest.mark.parametrize(("state", "shown"), [("PENDING", ["QUEUED"]), ("RUNNING", ["SUBMITTED"]), ("CANCELLED", [])])
+def test_the_job_of_replenish_has_one_row_until_it_joins(tmp_path, slurm, state, shown):
+    def states():
+        paths = write_run(tmp_path / "run", world.recorded)
+        return [job["state"] for job in json.loads(call("status", paths.root, "--json"))["run"].get("joined_jobs", ())]
+
+    world = JoinedWorld()
+    world.take(Kind.JOB_SUBMITTED, job_id="4712", nodes=1)
+    slurm.queue = f"4712|4712|{state}|0|N/A|Priority|\n"
+    assert states() == shown
+    world.offer("4712", "extra0")
+    assert states() == ["JOINED"]
+
+
 def test_slurm_is_not_asked_while_no_job_has_left(tmp_path, slurm):
     call("status", write_run(tmp_path / "run", joined().recorded).root)
     assert slurm.calls == []

@@ -199,7 +199,7 @@ def test_a_recovery_that_a_leave_interrupts_ends_in_the_next_job():
     world = joined()
     world.crash(2)
     assert world.replica(2).attempt == 2
-    world.begin_leave("4712", LeaveCause.TIME_LIMIT, "its time limit is near")
+    world.begin_leave("4712", LeaveCause.TIME_LIMIT, "its time limit is near", within=0.0)
     world.exit(2)
     [incident] = incidents(rejoin(world))
     assert (incident.cause, incident.outcome, incident.relaunched_attempt) == ("exit 1", "healed", 3)

@@ -27,6 +27,7 @@ from slurm_ft.agent import health_check
 from slurm_ft.agent.attempt import Attempt, ExitReports
 from slurm_ft.agent.attempt_start import AttemptSequence, AttemptStart, NodeParts, hang_timeout
 from slurm_ft.agent.controller_link import ControllerLink
+from slurm_ft.agent.description import PeerDescription
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.heartbeat_reports import LayoutReports
@@ -126,6 +127,7 @@ class Agent:
         self._layout = LayoutReports(self._socket.broadcast, link.request_heartbeat)
         self._keeper = KeeperRequests(self._paths, self._spec, host, link.request_heartbeat)
         self._port_reservation = contextlib.ExitStack()
+        self._description = PeerDescription(self._spec.replica, host)
 
         self._attempts = AttemptSequence(self._new_attempt)
         self._start: AttemptStart | None = None  # that of the current attempt
@@ -457,6 +459,8 @@ class Agent:
                 self._on_ack(message)
             case "who":
                 self._resend_everything()
+            case "describe":
+                self._spawn(self._describe())
             case "ping":
                 self._link.outbox.flush()
                 self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})
@@ -520,6 +524,12 @@ class Agent:
         self._attempt.aggregator.resend_progress()  # first, because a failure is dated by the last known step
         self._link.outbox.resend()
         self._attempt.checkpoints.resend()
+
+    async def _describe(self) -> None:
+        """Tells the controller what a joining job must know about this node. Another peer can do so if that fails."""
+        with contextlib.suppress(OSError):
+            peer = await asyncio.to_thread(self._description.get, self._link.address(), self._planner.network)
+            self._link.send({"type": "description", "peer": peer})
 
     def _on_shutdown(self, message: Shutdown) -> None:
         waits_for_jit = message.get("jit", True) and message["grace"] > 0

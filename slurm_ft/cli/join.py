@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from pathlib import Path
 
 import click
 
 from slurm_ft import env
 from slurm_ft.cli import common
-from slurm_ft.join import stay
+from slurm_ft.errors import RunFolderError
+from slurm_ft.join import fit, stay
 from slurm_ft.observe import runs
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import is_secondary_task
 from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
 
@@ -34,4 +37,13 @@ def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeu
         os.environ.update(submit_variables(fetch_job_script(os.environ)))
     for name, value in common.current_settings().variables().items():
         os.environ.setdefault(name, value)
-    stay.join(stay.JoinRequest(partial(runs.find, run, runs_folder), nodes, not no_requeue))
+    stay.join(stay.JoinRequest(partial(_find, run, runs_folder), nodes, not no_requeue))
+
+
+def _find(run: str, runs_folder: str) -> RunPaths:
+    try:
+        return runs.find(run, runs_folder)
+    except (OSError, RunFolderError):
+        for folder in (Path(run), Path(runs_folder, run)):  # a run in a closed folder looks like none
+            fit.check_owner(RunPaths(folder))
+        raise

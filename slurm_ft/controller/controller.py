@@ -38,6 +38,7 @@ from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.injector import Injector
+from slurm_ft.controller.job_terms import TermsOffers
 from slurm_ft.controller.joined_jobs import JoinedJobs
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
@@ -182,7 +183,8 @@ class Controller:
         self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.agents, self.keepers, list_stored)
         self.jit = JitTracker(supervisor, self.agents, self.training, uses_keepers=lambda: self.write_behind.is_needed)
         self.standbys = Standbys(paths, spec, launcher, self.agents.send, spawn)
-        self.jobs = JoinedJobs(spec.policy, session, supervisor, self.agents, spawn)
+        terms = TermsOffers(spec, supervisor, self.agents, lambda: self.training.progress, spawn)
+        self.jobs = JoinedJobs(spec.policy, session, supervisor, self.agents, spawn, terms)
         self.steps = Steps(
             paths,
             launcher,

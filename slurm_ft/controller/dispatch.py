@@ -138,6 +138,8 @@ class Dispatcher:
         elif message["type"] == "sync_failed":
             self.failures.on_sync_failed(message, now)
             self.agents.send(name, self.failures.links.advise(agent.replica, message, now))
+        elif message["type"] == "description":
+            self.jobs.terms.on_description(name, message["peer"])
         elif message["type"] == "pong":
             if message["told"] <= self.deliveries.last(agent.key):  # otherwise a commit may be missing
                 self.confirmations.pong(name, message, now)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from slurm_ft.controller.agents import AgentRegistry
+from slurm_ft.controller.job_terms import TermsOffers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import job_decisions
 from slurm_ft.core.actions import BeginLeave
@@ -119,6 +120,7 @@ class JoinedJobs:
     supervisor: Supervisor
     agents: AgentRegistry
     spawn: Spawn
+    terms: TermsOffers
     _contacts: dict[str, _Contact] = field(default_factory=dict)  # by `JoinedJob.id`
     _refusals: dict[str, Refusal] = field(default_factory=dict)
 
@@ -187,7 +189,7 @@ class JoinedJobs:
         elif report["is_checked"] and not state.stop and not state.training_is_finished:
             self._admit(report["id"], offer)
         else:
-            self.agents.send(name, {"type": "job_orders", "terms": {}})
+            self.terms.offer(name)
 
     def _refusal(self, report: JobReport) -> Refusal | None:
         """Returns why the job cannot join, and records that once."""

@@ -135,6 +135,10 @@ class RunProgress:
     """The message about a training state that cannot be written, and so keeps the run from ending."""
     placeholders: int = 0
     """With how many the Lighthouse holds the quorum for an evaluation."""
+    versions: dict[str, str | None] = field(default_factory=dict)
+    """The versions of the training libraries in the rank that has last created a Manager."""
+    uses_gloo: bool | None = None
+    """Whether that Manager connects the replicas with gloo."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -258,6 +262,9 @@ class RunProgress:
         """Records the ID and the timeouts of the replica's new torchft Manager."""
         entry = self.of(replica)
         entry.member = message.get("id")
+        if isinstance(versions := message.get("versions"), dict):
+            self.versions = versions
+            self.uses_gloo = bool(message.get("uses_gloo"))
         entry.timeouts = {}
         timeouts = message.get("timeouts")
         if isinstance(timeouts, dict):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from slurm_ft.node import gpus
-from slurm_ft.node.interfaces import GLOO, SOCKET, ipv4_address, match_names
+from slurm_ft.node.interfaces import GLOO, SOCKET, infiniband_ports, ipv4_address, match_names
 from slurm_ft.node.nccl_plugins import DEFAULT_PLUGINS, Plugin, network_plugins, requested_plugins
 
 HCA = "NCCL_IB_HCA"
@@ -62,22 +62,12 @@ def _pattern_faults(variable: str, pattern: str, is_up: Mapping[str, bool]) -> l
     return faults
 
 
-def ports(root: Path = Path("/")) -> dict[str, bool]:
-    """Maps each InfiniBand port, as DEVICE:PORT, to whether it is active."""
-    is_active = {}
-    for port in sorted((root / "sys/class/infiniband").glob("*/ports/*")):
-        device = port.parent.parent.name
-        _, _, state = gpus.read_kernel_file(port / "state").partition(":")  # such as `4: ACTIVE`
-        is_active[f"{device}:{port.name}"] = state.strip() == "ACTIVE"
-    return is_active
-
-
 def port_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]:
     """Reports missing or inactive InfiniBand ports.
 
     NCCL skips inactive ports, so one active port is enough, or one for each entry of NCCL_IB_HCA if that is set.
     """
-    is_up = ports(root)
+    is_up = infiniband_ports(root)
     if HCA not in environ:
         return ["no port of any InfiniBand device is active"] if is_up and not any(is_up.values()) else []
     faults = []

@@ -2,6 +2,7 @@
 
 stay.py      waits for the run, serves it, and requeues the job
 fit.py       refuses a job that would disturb the training
+probe.py     tests its nodes and their network for that, with probe_task.py
 service.py   reports to the controller, and carries out its orders
 steps.py     the job steps that the controller has ordered
 ending.py    notices that this job or the run is about to end

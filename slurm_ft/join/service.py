@@ -88,7 +88,7 @@ class JobService:
         launcher = self._backend.launcher(candidate.spec, candidate.own)
         self._steps = OrderedSteps(candidate.paths, launcher, self._tasks.spawn, self._link.request_heartbeat)
         self._problem = candidate.problem
-        self._is_checking = False
+        self._terms: asyncio.Future[JobTerms] | None = None
         self._is_checked = False
         self._has_joined = False
         self._began = time.monotonic()
@@ -101,6 +101,8 @@ class JobService:
             self._tasks.spawn(self._ending.watch_time_limit(candidate.own.allocation.slurm_id, is_known))
             await is_known.wait()
         self._tasks.spawn(self._ending.watch_requests(candidate.paths.leave_request(candidate.own.id)))
+        if self._problem is None:
+            self._tasks.spawn(self._check())
         for task in (self._report(), self._obey(), self._watch_head(), self._link.request_heartbeats_on_connect()):
             self._tasks.spawn(task)
         await asyncio.wait([self._outcome])
@@ -175,9 +177,8 @@ class JobService:
                 self._say(f"this job has joined the run in {self._candidate.paths.root}")
             self._has_joined = True
             self._steps.follow(orders["steps"])
-        elif "terms" in orders and not self._is_checking:
-            self._is_checking = True
-            self._tasks.spawn(self._check(orders["terms"]))
+        elif "terms" in orders and self._terms is not None and not self._terms.done():
+            self._terms.set_result(orders["terms"])
         elif "refusal" in orders:
             refusal = Refusal(*orders["refusal"])
             self._end(refusal.error, refusal=refusal)
@@ -189,11 +190,18 @@ class JobService:
         elif orders.get("is_other_session"):
             self._end("the run has continued in another job", may_rejoin=True)
 
-    async def _check(self, terms: JobTerms) -> None:
+    async def _check(self) -> None:
         candidate = self._candidate
-        self._problem = await fit.check_peers(candidate.paths, candidate.spec, candidate.own, terms)
+        self._problem = await fit.check_peers(candidate.paths, candidate.spec, candidate.own, self._next_terms)
         self._is_checked = self._problem is None
+        self._began = time.monotonic()
         self._link.request_heartbeat()
+
+    async def _next_terms(self) -> JobTerms:
+        """Every report of a job that has not joined asks for them."""
+        self._terms = asyncio.get_running_loop().create_future()
+        self._link.request_heartbeat()
+        return await self._terms
 
     # A silent controller
 
@@ -237,7 +245,7 @@ class JobService:
             return
         if self._problem is not None:
             self._end(self._problem.error, refusal=self._problem)
-        elif self._is_checking or is_stale:
+        elif self._link.epoch or is_stale:  # it has answered before, or it is gone
             self._end(f"the run's controller has not responded for {self._link.silence():.0f} s")
         else:
             refusal = fit.no_route_to_head(self._candidate.paths)

@@ -125,8 +125,8 @@ def _wait_for_head(paths: RunPaths, deadline: float) -> str | None:
 
 def _prepare(paths: RunPaths, request: JoinRequest, since: float) -> Candidate:
     """Describes this job, and sets up this process like a head, so that its job steps inherit what they need."""
+    fit.check_version(paths)
     head = retry(Session.read, paths)
-    fit.check_version(head)  # first, because another release may not read the spec
     spec = RunSpec.from_json(retry(read_json, paths.spec))
     fit.check_kind_of_run(spec)
     own = _own_session(paths, spec, request.nodes)

@@ -11,6 +11,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import NamedTuple
 
+from slurm_ft.node.gpus import read_kernel_file
 from slurm_ft.util.files import read_number
 
 SOCKET = "NCCL_SOCKET_IFNAME"
@@ -62,6 +63,16 @@ def _speed(name: str) -> float:
     if reported is not None and reported > 0:
         return reported
     return FABRIC_SPEED if name.startswith(FABRICS) else 0.0
+
+
+def infiniband_ports(root: Path = Path("/")) -> dict[str, bool]:
+    """Maps each InfiniBand port, as DEVICE:PORT, to whether it is active."""
+    is_active = {}
+    for port in sorted((root / "sys/class/infiniband").glob("*/ports/*")):
+        device = port.parent.parent.name
+        _, _, state = read_kernel_file(port / "state").partition(":")  # such as `4: ACTIVE`
+        is_active[f"{device}:{port.name}"] = state.strip() == "ACTIVE"
+    return is_active
 
 
 def allowed_interfaces(pattern: str, interfaces: Sequence[Interface], route: str = "") -> list[Interface]:

@@ -47,8 +47,39 @@ class JobReport(TypedDict):
     leave: NotRequired[LeaveRequest]
 
 
-class JobTerms(TypedDict, total=False):
+class NodeTraits(TypedDict):
+    """What the ranks get from a node and their job step."""
+
+    platform: str  # `cuda`, `rocm`, or '' if they see no GPU
+    gpus: int
+    vni: str  # the one that libfabric takes on Slingshot, or '' if Slurm has given none
+    nccl_uses_tcp: bool
+
+
+class Listener(TypedDict):
+    """Answers probes on one network of a peer."""
+
+    network: str  # the interface's name
+    entry: str  # see `state_network.listen`
+    is_for_nccl: bool  # only NCCL_SOCKET_IFNAME names it
+
+
+class Peer(TypedDict):
+    """A node of a replica."""
+
+    host: str
+    traits: NodeTraits
+    listeners: list[Listener]
+    addresses: list[str]  # of all its interfaces
+    state_address: str  # '' if the state takes the route to the controller
+
+
+class JobTerms(TypedDict):
     """What a job must have in common with the run's replicas, and can only learn from the controller."""
+
+    versions: dict[str, str | None]  # by package
+    peers: list[Peer]  # a few
+    uses_gloo: bool | None  # between the replicas; None until one has created its Manager
 
 
 class StepOrder(TypedDict):
@@ -60,7 +91,7 @@ class StepOrder(TypedDict):
 
 
 class JobOrders(TypedDict):
-    """The reply to a `JobReport`. It has one of the optional fields."""
+    """The reply to a `JobReport`. It has one of the optional fields, or none while the terms are being gathered."""
 
     type: Literal["job_orders"]
     epoch: NotRequired[int]

@@ -15,7 +15,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from slurm_ft.core.hang_verdict import RankRecords
 from slurm_ft.wire import rank_packets
-from slurm_ft.wire.job_messages import JobOrders, JobReport
+from slurm_ft.wire.job_messages import JobOrders, JobReport, Peer
 
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
@@ -485,9 +485,16 @@ class Disconnected(_Message):
     type: Literal["disconnected"]
 
 
+class Description(_Message):
+    """The reply to `Describe`."""
+
+    type: Literal["description"]
+    peer: Peer
+
+
 AgentMessage = (
     Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | SyncFailed | Pong
-    | FinalSave | Superseded | JobReport
+    | FinalSave | Superseded | JobReport | Description
 )  # fmt: skip
 
 
@@ -514,6 +521,12 @@ class Identify(_Message):
     """Asks for a `Hello`, followed by all unacknowledged reports."""
 
     type: Literal["who"]
+
+
+class Describe(_Message):
+    """Asks for what a job must know about this node before it joins."""
+
+    type: Literal["describe"]
 
 
 class Start(_Message):
@@ -719,6 +732,7 @@ Command = (
     Ack
     | SigtermAnswer
     | Identify
+    | Describe
     | Start
     | Clear
     | CollectRecords

@@ -224,6 +224,8 @@ class Member(_Packet):
     id: str
     timeouts: dict[str, float]
     min_replica_size: NotRequired[int]
+    versions: NotRequired[dict[str, str | None]]  # of the training libraries that it has imported
+    uses_gloo: NotRequired[bool]  # between the replicas
 
 
 class _TorchftRecord(_Packet):

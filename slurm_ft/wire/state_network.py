@@ -89,7 +89,7 @@ def select_network(
             return StateNetwork()
         elif not environ.get(GLOO):  # the user has not named the interface, so it must prove itself
             folder = paths.networks / str(read_json(paths.session).get("id", ""))
-            _listen(folder, interface.address, f"{role},{host}")
+            _announce(folder, interface.address, f"{role},{host}")
             if not _reaches_a_peer(folder, host, min(ENOUGH_FAILURES, nodes - 1)):
                 return _fallback(f"no other node answers on {interface.name} (see --state-interface)")
     except (OSError, RunFolderError) as error:
@@ -101,9 +101,13 @@ def _fallback(why: str) -> StateNetwork:
     return StateNetwork(warning=f"{why}; the default route for state is that to the head node")
 
 
-def _listen(folder: Path, address: str, owner: str) -> None:
-    """Answers probes until this process exits. The reply tells a peer from another machine with the same address."""
-    server = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
+def listen(address: str, owner: str) -> str:
+    """Answers probes until this process exits. Returns the listener's *entry*, which has its address and port.
+
+    The reply is that entry, which tells a peer from another machine with the same address.
+    """
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    server = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     entry = f"{time.time_ns()},{address},{server.getsockname()[1]},{owner}"
 
     def serve() -> None:
@@ -115,6 +119,18 @@ def _listen(folder: Path, address: str, owner: str) -> None:
                 time.sleep(POLL_INTERVAL)
 
     threading.Thread(target=serve, name="network probes", daemon=True).start()
+    return entry
+
+
+def ask_listener(entry: str, timeout: float) -> bool:
+    """Returns whether what answers at the entry's address is its listener. Raises OSError if nothing does."""
+    _, address, port, *_ = entry.split(",")
+    with socket.create_connection((address, int(port)), timeout) as connection:
+        return connection.recv(1024) == entry.encode()
+
+
+def _announce(folder: Path, address: str, owner: str) -> None:
+    entry = listen(address, owner)
     folder.mkdir(parents=True, exist_ok=True)
     for stale in lookup.glob(folder, f"*,{owner}"):
         stale.unlink(missing_ok=True)
@@ -145,9 +161,7 @@ def _reaches_a_peer(folder: Path, host: str, enough_failures: int) -> bool:
 
 def _probe(entry: str) -> bool:
     try:
-        _, address, port, *_ = entry.split(",")
-        with socket.create_connection((address, int(port)), PROBE_TIMEOUT) as connection:
-            return connection.recv(1024) == entry.encode()
+        return ask_listener(entry, PROBE_TIMEOUT)
     except ConnectionRefusedError:
         raise
     except (OSError, ValueError):

@@ -60,6 +60,12 @@ def find_version(package: str) -> str | None:
     module = sys.modules.get(package)
     if version := getattr(module, "__version__", None):
         return str(version)
+    return distribution_version(package)
+
+
+def distribution_version(package: str) -> str | None:
+    """Like `find_version`, but the same before and after the import. `torch.__version__` may add the build."""
+    module = sys.modules.get(package)
     spec = find_user_package(package) if module is None else None
     file = spec.origin if spec else getattr(module, "__file__", None)
     if file is None:
@@ -74,6 +80,11 @@ def find_version(package: str) -> str | None:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return UNKNOWN
+
+
+def imported_versions() -> dict[str, str | None]:
+    """Returns the versions of the imported packages that must be the same in all replicas."""
+    return {package: distribution_version(package) for package in AT_RISK if package in sys.modules}
 
 
 def describe_supported(package: str) -> str:

@@ -27,6 +27,7 @@ from slurm_ft import env
 from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group, rendezvous_port
+from slurm_ft.train.patches.versions import imported_versions
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.runtime.monitors import protection
@@ -352,6 +353,13 @@ def _watch(manager: Any, report: Send, min_quorum: timedelta) -> None:
     minimum = view.min_replica_size
     # The user's own Lighthouse may also serve replicas outside this run, which count toward the minimum.
     needed_from_run = minimum if env.MAJORITY in os.environ else 1
-    report("member", id=view.replica_id, timeouts=view.timeouts, min_replica_size=needed_from_run)
+    report(
+        "member",
+        id=view.replica_id,
+        timeouts=view.timeouts,
+        min_replica_size=needed_from_run,
+        versions=imported_versions(),
+        uses_gloo=is_gloo(view.process_group) or _is_or_wraps(view.process_group, "ProcessGroupBabyGloo"),
+    )
     protection.update(peers=True, min_replicas=minimum)
     watched.store_port = view.store.port

@@ -29,9 +29,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, positions, rank_logs, rank_socket, unattached, work_watch
+from slurm_ft.agent import description, leftovers, network, positions, rank_logs, rank_socket, unattached, work_watch
 from slurm_ft.controller import recorder
 from slurm_ft.controller.lighthouse import server as lighthouse
+from slurm_ft.health import software
 from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.health.pairs import PairTester
 from slurm_ft.join import fit
@@ -171,6 +172,10 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         same = any(p.pid == pid and argument in p.argv for p in net.kernel.living(host=this_process().host))
         return WatchedProcess(pid if same else 0)
 
+    def describe_peer(replica: object, host: str, *network: object) -> dict:
+        traits = {"platform": "", "gpus": 0, "vni": "", "nccl_uses_tcp": True}
+        return {"host": host, "traits": traits, "listeners": [], "addresses": [], "state_address": ""}
+
     return [
         (channel.AgentServer, partial(Server, net)),
         (channel.AgentClient, partial(Client, net)),
@@ -180,6 +185,8 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (fit.check_peers, lambda *arguments, **options: asyncio.sleep(1.0)),
         (peer_stream.address_towards, lambda endpoint: this_process().host),
         (state_network.select_network, lambda *arguments: state_network.StateNetwork()),
+        (description.describe_peer, describe_peer),
+        (software.rank_versions, lambda *arguments: {}),
         (syscalls.ProcessHandle, stdlib.ProcessHandle),
         (processes.die_with_parent, lambda parent, number=signal.SIGKILL, **options: number),
         (processes.signal_main_thread, lambda pid, number: True),

@@ -255,13 +255,14 @@ def test_reductions_are_aborted_per_group(make, peer) -> None:
     assert reports == ["begin", "abort"] * 2
 
 
-def test_member_id_and_timeouts_are_reported(make, peer) -> None:
+def test_member_id_and_timeouts_are_reported(make, peer, monkeypatch) -> None:
+    monkeypatch.setattr(survivors, "imported_versions", lambda: {"torch": "2.13.0"})
     manager = make(ProcessGroupGloo(peer))
     assert manager._client.other == 5
     assert make.reports == [
         ("member", {"id": "replica_0:aaaa", "timeouts": {
             "timeout": 90.0, "quorum_timeout": 600.0, "connect_timeout": 10.0, "process_group": 7.0,
-        }, "min_replica_size": 1}),
+        }, "min_replica_size": 1, "versions": {"torch": "2.13.0"}, "uses_gloo": True}),
     ]  # fmt: skip
 
 

@@ -27,7 +27,7 @@ from slurm_ft.agent import health_check
 from slurm_ft.agent.attempt import Attempt, ExitReports
 from slurm_ft.agent.attempt_start import AttemptSequence, AttemptStart, NodeParts, hang_timeout
 from slurm_ft.agent.controller_link import ControllerLink
-from slurm_ft.agent.description import PeerDescription
+from slurm_ft.agent.description import describe_peer
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.heartbeat_reports import LayoutReports
@@ -56,6 +56,7 @@ from slurm_ft.util.aio import Tasks
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
+from slurm_ft.wire.job_messages import Peer
 from slurm_ft.wire.protocol import (
     Ack,
     AgentIdentity,
@@ -127,7 +128,7 @@ class Agent:
         self._layout = LayoutReports(self._socket.broadcast, link.request_heartbeat)
         self._keeper = KeeperRequests(self._paths, self._spec, host, link.request_heartbeat)
         self._port_reservation = contextlib.ExitStack()
-        self._description = PeerDescription(self._spec.replica, host)
+        self._description: asyncio.Future[Peer] | None = None
 
         self._attempts = AttemptSequence(self._new_attempt)
         self._start: AttemptStart | None = None  # that of the current attempt
@@ -526,10 +527,11 @@ class Agent:
         self._attempt.checkpoints.resend()
 
     async def _describe(self) -> None:
-        """Tells the controller what a joining job must know about this node. Another peer can do so if that fails."""
-        with contextlib.suppress(OSError):
-            peer = await asyncio.to_thread(self._description.get, self._link.address(), self._planner.network)
-            self._link.send({"type": "description", "peer": peer})
+        """Tells the controller what a joining job must know about this node. Only the first time opens listeners."""
+        if self._description is None:
+            arguments = (self._spec.replica, self._host, self._link.address(), self._planner.network)
+            self._description = asyncio.ensure_future(asyncio.to_thread(describe_peer, *arguments))
+        self._link.send({"type": "description", "peer": await self._description})
 
     def _on_shutdown(self, message: Shutdown) -> None:
         waits_for_jit = message.get("jit", True) and message["grace"] > 0

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import threading
 from collections.abc import Mapping
 
 from slurm_ft.core.spec import ReplicaSpec
@@ -44,21 +44,6 @@ def nccl_uses_tcp(replica: ReplicaSpec, environ: Mapping[str, str]) -> bool:
     return environ.get("NCCL_IB_DISABLE", "0") != "0" or not any(infiniband_ports().values())
 
 
-class PeerDescription:
-    """Describes an agent's node once, when the first job wants to join."""
-
-    def __init__(self, replica: ReplicaSpec, host: str) -> None:
-        self._replica = replica
-        self._host = host
-        self._lock = threading.Lock()
-        self._peer: Peer | None = None
-
-    def get(self, route: str, state: StateNetwork) -> Peer:
-        with self._lock:
-            self._peer = self._peer or describe_peer(self._replica, self._host, route, state)
-            return self._peer
-
-
 def describe_peer(replica: ReplicaSpec, host: str, route: str, state: StateNetwork) -> Peer:
     """Describes an agent's node, and from now on answers probes on each network that its ranks use.
 
@@ -74,8 +59,9 @@ def describe_peer(replica: ReplicaSpec, host: str, route: str, state: StateNetwo
     for_all = [route, state.address, *(interface.address for interface in for_gloo)]
 
     listeners: list[Listener] = []
-    for address in dict.fromkeys([*for_all, *(interface.address for interface in for_nccl)]):
-        if address:
+    addresses = dict.fromkeys([*for_all, *(interface.address for interface in for_nccl)])
+    for address in filter(None, addresses):
+        with contextlib.suppress(OSError):  # this node has lost the address, which says nothing about a job
             network = names.get(address, address)
             entry = listen(address, f"peer,{host}")
             listeners.append({"network": network, "entry": entry, "is_for_nccl": address not in for_all})

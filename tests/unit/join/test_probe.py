@@ -96,9 +96,8 @@ def test_a_peer_listens_once_on_each_network_of_its_ranks(monkeypatch):
     listening = []
     monkeypatch.setattr(description, "usable_interfaces", lambda: interfaces)
     monkeypatch.setattr(description, "listen", lambda address, owner: listening.append(address))
-    node = description.PeerDescription(ReplicaSpec(("true",), environment={GLOO: "hsn1", SOCKET: "ib"}), "node1")
-    for _ in range(2):
-        peer = node.get("at eth0", StateNetwork("hsn0", "at hsn0"))
+    replica = ReplicaSpec(("true",), environment={GLOO: "hsn0,hsn1", SOCKET: "ib"})
+    peer = description.describe_peer(replica, "node1", "at eth0", StateNetwork("hsn0", "at hsn0"))
     assert listening == ["at eth0", "at hsn0", "at hsn1", "at ib0"]
     assert [listener["network"] for listener in peer["listeners"] if listener["is_for_nccl"]] == ["ib0"]
 

@@ -11,14 +11,11 @@ import click
 from slurm_ft import env
 from slurm_ft.cli import common
 from slurm_ft.errors import RunFolderError
-from slurm_ft.join import fit, stay
 from slurm_ft.observe import runs
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.batch_step import is_secondary_task
-from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
 
 
-@common.command("join", examples=("exec slurm-ft join runs/llama    # in an sbatch script", "slurm-ft join 4711"))
+@common.command("join", examples=("slurm-ft join runs/llama", "slurm-ft join 4711"))
 @common.run_argument
 @click.option("--nodes", type=click.IntRange(1), metavar="N", help="Nodes for a local run.  [default: one replica's]")
 @click.option("--no-requeue", is_flag=True, help="Do not requeue this job after its time limit or a preemption.")
@@ -29,6 +26,11 @@ def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeu
     command, heal from their peers, and leave after a commit when this job has to end. The job ends when the run does,
     or has no use for it.
     """
+    # These load ZeroMQ and asyncio, which the help need not wait for.
+    from slurm_ft.join import fit, stay
+    from slurm_ft.submit.batch_step import is_secondary_task
+    from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
+
     if not run:
         raise click.UsageError("name the run to join")
     if is_secondary_task(os.environ):  # behind srun, the first task gives all nodes

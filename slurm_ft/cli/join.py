@@ -27,7 +27,7 @@ def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeu
     or has no use for it.
     """
     # These load ZeroMQ and asyncio, which the help need not wait for.
-    from slurm_ft.join import fit, stay
+    from slurm_ft.join import stay
     from slurm_ft.submit.batch_step import is_secondary_task
     from slurm_ft.submit.scripts.script import fetch_job_script, submit_variables
 

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.errors import UsageError
-from slurm_ft.node_records import store, tally
+from slurm_ft.node_records import findings, store
 from slurm_ft.node_records.record import Cause, Record
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -36,15 +36,15 @@ class Writer:
         self._session = session
         self._directory = directory
         self._gpus = gpus
-        self._tally, self._log = tally.read(paths)
+        self._findings, self._log = findings.read(paths)
         self._written: dict[int, Record] = {}
         self._written_at = -math.inf
         self._verdicts: list[tuple[float, str, Cause]] = []
 
     def update(self, now: float, is_last: bool = False) -> None:
         """Raises OSError or UsageError."""
-        self._tally.catch_up(self._log)
-        job = self._tally.jobs.get(self._session)
+        self._findings.catch_up(self._log)
+        job = self._findings.jobs.get(self._session)
         if job is None:
             return
         verdicts = [(finding.t, finding.node, finding.cause) for finding in job.judged()]

@@ -18,7 +18,7 @@ from typing import Any
 from slurm_ft.errors import RunFolderError
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.node_records import tally
+from slurm_ft.node_records import findings
 from slurm_ft.node_records.record import NODE_CAUSES, Record
 from slurm_ft.node_records.summary import Losses, ReportedFailure, Summary
 from slurm_ft.observe import metrics, runs, text
@@ -51,7 +51,7 @@ def own_records(folder: Path, since: float) -> Iterator[tuple[int, Record]]:
             status = paths.events.stat()
             if status.st_mtime < since or status.st_uid != os.geteuid():
                 continue
-            jobs = tally.read(paths)[0].jobs.values()
+            jobs = findings.read(paths)[0].jobs.values()
         except OSError:
             continue
         gpus = 0

@@ -97,7 +97,7 @@ class RunPaths:
         self.pinned = self.secret / "pinned"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
-        self.tally = self.secret / "tally"
+        self.node_findings = self.secret / "tally"
         self.replacement_job = self.secret / "replacement_job.json"
         self.replacement_logs = self.root / "replenish"
         self.control = self.root / "control"

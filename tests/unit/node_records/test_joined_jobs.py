@@ -2,15 +2,15 @@
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.job_state import LeaveCause
-from slurm_ft.node_records.tally import Tally
+from slurm_ft.node_records.findings import RunFindings
 from tests.support.joined_world import JoinedWorld
 
 
 def record_of(world):
-    tally = Tally()
+    findings = RunFindings()
     for event in world.recorded:
-        tally.observe(event)
-    [record] = tally.jobs["s"].records(gpus=8)
+        findings.observe(event)
+    [record] = findings.jobs["s"].records(gpus=8)
     return record
 
 

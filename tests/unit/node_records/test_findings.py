@@ -3,17 +3,17 @@
 import pytest
 
 from slurm_ft.core.events import Kind
+from slurm_ft.node_records.findings import RunFindings
 from slurm_ft.node_records.record import DAY, parse
-from slurm_ft.node_records.tally import Tally
 from tests.support.histories import T0, History, failed_run, healed_run
 from tests.unit.node_records.histories import BUG, ECC, training
 
 
 def records(events, now=0.0):
-    tally = Tally()
+    findings = RunFindings()
     for event in events:
-        tally.observe(event)
-    found = [record for job in tally.jobs.values() for record in job.records(8, now)]
+        findings.observe(event)
+    found = [record for job in findings.jobs.values() for record in job.records(8, now)]
     assert [parse(record.to_text().encode()) for record in found] == found
     return found
 

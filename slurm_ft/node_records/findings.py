@@ -347,7 +347,7 @@ def _failures(findings: list[CountedFailure], end: float, max_lost: int) -> tupl
     return tuple(sorted(failures, key=lambda failure: not failure.node)[:MAX_FAILURES])
 
 
-class Tally:
+class RunFindings:
     """The jobs of a run, by session ID."""
 
     def __init__(self) -> None:
@@ -371,6 +371,6 @@ class Tally:
                 self._current.observe(event)
 
 
-def read(paths: RunPaths) -> tuple[Tally, Follower]:
-    """Returns the run's tally, and a follower positioned after the last event read."""
-    return fold_cached(Tally(), paths.events, paths.tally)
+def read(paths: RunPaths) -> tuple[RunFindings, Follower]:
+    """Returns the run's findings, and a follower positioned after the last event read."""
+    return fold_cached(RunFindings(), paths.events, paths.node_findings)

@@ -43,6 +43,8 @@ def join_command(run: str | None, runs_folder: str, nodes: int | None, no_requeu
 
 
 def _find(run: str, runs_folder: str) -> RunPaths:
+    from slurm_ft.join import fit
+
     try:
         return runs.find(run, runs_folder)
     except (OSError, RunFolderError):

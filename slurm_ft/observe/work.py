@@ -143,8 +143,8 @@ class _BatchCount:
     def __init__(self) -> None:
         self.undone = Counter[Vote]()
         self.rejected: dict[int, int] = {}
-        self._trained = _BatchCount()
-        self._planned = _BatchCount()
+        self._trained = _VoteSum()
+        self._planned = _VoteSum()
         self._steps = _CountedSteps()
 
     @property
@@ -197,8 +197,8 @@ class _BatchCount:
 
     def roll_back(self, first: int) -> None:
         """Takes back the work of the sync steps from `first` on."""
-        for count in (self._planned, self._trained):
-            for vote in count.roll_back(first):
+        for votes in (self._planned, self._trained):
+            for vote in votes.roll_back(first):
                 self.undone[vote] = min(len(vote.commits), vote.commits.last + 1 - first)
         self._steps.roll_back(first)
 
@@ -220,14 +220,14 @@ class _BatchCount:
 
 
 class _Entry(NamedTuple):
-    """What a vote has added to a count: `amount` batches for each of the sync `steps`."""
+    """What a vote has added to a sum: `amount` batches for each of the sync `steps`."""
 
     vote: Vote
     steps: range
     amount: float
 
 
-class _BatchCount:
+class _VoteSum:
     """A number of batches. It remembers what each vote has added, so that a rollback can take that back."""
 
     def __init__(self) -> None:

@@ -17,6 +17,7 @@ from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import folder_name, spec_options
 from slurm_ft.cli.validation import checked_spec
+from slurm_ft.controller.replacement_job import is_replacement
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
 from slurm_ft.head.head import HeadLocation
@@ -131,7 +132,7 @@ def run_command(**options: Any) -> None:
     """
     _refuse_nesting()
     check_dashes(options["command"][:1], "the command line")
-    if env.REPLENISHED_RUN in os.environ and not options["dry_run"]:
+    if is_replacement(os.environ) and not options["dry_run"]:
         from slurm_ft.join import replacement  # most jobs start a run
 
         replacement.take_part(options["command"])

@@ -80,7 +80,9 @@ def _jobs_to_cancel(paths: RunPaths, status: RunStatus, cluster: str) -> tuple[s
     # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
     chain = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
     # Joined jobs come last: the run would try to go on without them.
-    joined = _joined_jobs(paths, (*joined_jobs.IN_RUN, *joined_jobs.AWAITED), cluster)
+    # Those of a run without a head have left it unrecorded, and an `salloc` may be doing other work by now.
+    present = joined_jobs.IN_RUN if liveness.is_held(paths, time.time()) else ()
+    joined = _joined_jobs(paths, (*present, *joined_jobs.AWAITED), cluster)
     return other_jobs(paths, status, job, cluster) + chain + joined
 
 

@@ -290,4 +290,4 @@ def _time_left(preemption: Preemption) -> float:
 
 def _dismissal(job: JoinedJob) -> JobOrders:
     assert job.departure is not None
-    return {"type": "job_orders", "departure": (job.departure.cause, job.departure.why)}
+    return {"type": "job_orders", "departure": (job.departure.cause, job.departure.why, job.has_trained)}

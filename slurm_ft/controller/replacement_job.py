@@ -12,7 +12,7 @@ import json
 import re
 import subprocess
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from slurm_ft import env
@@ -106,6 +106,12 @@ class ReplacementJob:
         if reason := rejection_reason(result):
             raise LaunchError(reason)
         return result.stdout
+
+
+def is_replacement(environ: Mapping[str, str]) -> bool:
+    """Returns whether `--replenish` has submitted this job. One that its script submits inherits the variable too."""
+    run = environ.get(env.REPLENISHED_RUN)
+    return run is not None and environ.get("SLURM_JOB_NAME") == job_name(RunPaths(run))
 
 
 def job_name(paths: RunPaths) -> str:

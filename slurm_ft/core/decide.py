@@ -92,7 +92,7 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
         if take is not None:
             return [take], {take.replica: f"spare node {take.spare} replaces {take.bad}"}
         place = job_decisions.place(state)
-        if place is not None:
+        if place is not None and not lending.is_state_awaited(now, state, policy):  # or it would resume an older one
             return [place], {place.replica: f"it takes {', '.join(place.hosts)}"}
     actions, reasons = _supervise(now, for_recovery, policy, why_end)
     move, move_reasons = move_decisions.decide(now, state, policy, stopping=bool(why_end))

@@ -59,6 +59,7 @@ class JoinedJob:
         since: When it joined.
         ends: Its time limit when it joined, if it has one.
         left: When it left, if it has.
+        has_trained: Whether a replica that has left it had committed there.
     """
 
     id: str
@@ -70,6 +71,7 @@ class JoinedJob:
     ends: float | None = None
     departure: Departure | None = None
     left: float | None = None
+    has_trained: bool = False
 
     @property
     def slurm_id(self) -> str:

@@ -113,6 +113,11 @@ def _vacated(state: RunState, event: Event) -> RunState:
     replica = state.replica_of(event)
     if replica is None or replica.state not in (State.PENDING, State.PARKED):
         return state
+    job = state.job_of(replica)
+    if job is not None and replica.committed is not None and replica.progressed > job.since:
+        state = _with_job(state, replace(job, has_trained=True))
+    if job is not None and job.departure is not None and job.departure.is_signaled:
+        replica = replace(replica, failure=None)  # Slurm's signal may have ended its ranks, which is no restart
     return _release_nodes(state, replace(replica, why=str(event.data.get("why", ""))), event.t)
 
 

@@ -82,10 +82,15 @@ def _lenders(now: float, borrower: Replica, state: RunState, policy: Policy) -> 
         return []
     if not state.uses_torchft:
         return [each for each in others if not _awaits_its_state(now, each, state, policy)]
-    if any(_awaits_its_state(now, each, state, policy) for each in state.replicas):
+    if is_state_awaited(now, state, policy):
         return []  # the borrower would continue the one model from an older state
     # Only the replica that made a snapshot can restore it from its copies, so the one that is ahead must borrow.
     return [each for each in others if _reached(each) <= _reached(borrower) or not holders.is_last_holder(each, state)]
+
+
+def is_state_awaited(now: float, state: RunState, policy: Policy) -> bool:
+    """Returns whether the only copy of the newest state may be on nodes that can still return."""
+    return any(_awaits_its_state(now, each, state, policy) for each in state.replicas)
 
 
 def _awaits_its_state(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:

@@ -114,9 +114,8 @@ def _proven_job(now: float, state: RunState) -> str | None:
 
 
 def _may_grow(state: RunState) -> bool:
-    """Returns whether the program is known to train with peers, and the run has no nodes that it is about to use."""
-    has_trained = state.uses_torchft and any(replica.ever_joined for replica in state.replicas)
-    if not has_trained or state.separate or _is_ending(state):
+    """Returns whether a joiner would have a peer to heal from, and the run has no nodes that it is about to use."""
+    if not state.has_donor or state.separate or _is_ending(state):
         return False
     return job_decisions.place(state) is None
 

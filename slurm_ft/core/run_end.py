@@ -19,6 +19,7 @@ from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT,
 
 PEERS_FINISHED = "other replicas finished the training"
 FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it writes after the training may be missing"
+CANNOT_GROW = "some replicas have no nodes, and only those of a torchft program can join later: lower --replicas"
 MAX_NAMED_NODES = 4
 
 
@@ -32,7 +33,13 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str | None:
             return persistent
     if state.uses_torchft and state.min_replica_size > len(state.replicas):
         return _describe_unreachable_minimum(state)
+    if state.separate and _has_vacancy(state):
+        return CANNOT_GROW
     return _why_too_few_are_left(state, policy)
+
+
+def _has_vacancy(state: RunState) -> bool:
+    return any(replica.is_vacant for replica in state.replicas)
 
 
 def _why_too_few_are_left(state: RunState, policy: Policy) -> str | None:
@@ -212,6 +219,9 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         return EndRun(EXIT_PERMANENT, refusal)
     if state.min_replica_size > len(state.replicas):
         return EndRun(EXIT_PERMANENT, _describe_unreachable_minimum(state))
+    has_worked_alone = state.separate or (state.first_done is not None and not state.uses_torchft)
+    if has_worked_alone and _has_vacancy(state):
+        return EndRun(EXIT_PERMANENT, CANNOT_GROW)
     persistent = blame.persistent_failure(now, state, policy)
     decisive = state.failures[-1].replica if persistent else _given_up_last(state)
     if not persistent and (why := job_decisions.why_too_few_stay(state, policy)):

@@ -115,7 +115,9 @@ def supervise_run(
 
 
 def _check_node_count(spec: RunSpec, location: HeadLocation) -> None:
-    if len(location.hosts) < spec.hosts and spec.replicas_on(len(location.hosts)) < spec.policy.min_replicas:
+    can_grow = backend_of(spec.cluster).uses_slurm and not spec.roles and not is_mesh_worker(spec.replica.command)
+    starts_small = can_grow and spec.policy.min_replicas <= spec.replicas_on(len(location.hosts)) < spec.replicas
+    if len(location.hosts) < spec.hosts and not starts_small:
         raise UsageError(
             f"the run needs {spec.hosts} nodes ({spec.replicas} replicas of {spec.replica.hosts}, "
             f"{spec.spares} spares) and the allocation has {len(location.hosts)}",
@@ -126,7 +128,10 @@ def _check_node_count(spec: RunSpec, location: HeadLocation) -> None:
 def _new_session(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Session:
     copy = staging_dir(paths.root, spec.stage, os.environ)
     session_id = os.environ[env.MESH_ID] if is_mesh_worker(spec.replica.command) else secrets.token_hex(8)
-    return Session(session_id, location.job_id, location.hosts, copy=copy, version=__version__, directory=os.getcwd())
+    directory = ""
+    with contextlib.suppress(OSError):  # it has been deleted, which only a joining job minds
+        directory = os.getcwd()
+    return Session(session_id, location.job_id, location.hosts, copy=copy, version=__version__, directory=directory)
 
 
 def _prepare_job(paths: RunPaths, spec: RunSpec, location: HeadLocation, session: Session) -> None:

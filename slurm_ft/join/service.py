@@ -43,14 +43,14 @@ class Outcome:
         cause: Why this job has left, or None if the run has ended or this job was refused.
         refusal: Why it was refused, if it was.
         may_rejoin: Whether the run goes on without knowing this job, which can offer its nodes again.
-        has_served: Whether it has run a job step.
+        has_trained: Whether one of its replicas has committed.
     """
 
     why: str
     cause: LeaveCause | None = None
     refusal: Refusal | None = None
     may_rejoin: bool = False
-    has_served: bool = False
+    has_trained: bool = False
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class JobService:
 
     def _end(self, why: str, cause: LeaveCause | None = None, refusal: Refusal | None = None, **more: bool) -> None:
         if not self._outcome.done():
-            self._outcome.set_result(Outcome(why, cause, refusal, has_served=self._steps.has_run_any, **more))
+            self._outcome.set_result(Outcome(why, cause, refusal, **more))
 
     def _on_task_error(self, error: BaseException) -> None:
         if not self._outcome.done():
@@ -183,8 +183,8 @@ class JobService:
             refusal = Refusal(*orders["refusal"])
             self._end(refusal.error, refusal=refusal)
         elif "departure" in orders:
-            cause, why = orders["departure"]
-            self._end(why, LeaveCause(cause), may_rejoin=cause == LeaveCause.LOST)
+            cause, why, has_trained = orders["departure"]
+            self._end(why, LeaveCause(cause), may_rejoin=cause == LeaveCause.LOST, has_trained=has_trained)
         elif "run_code" in orders:
             self._end(_describe_end(orders["run_code"]))
         elif orders.get("is_other_session"):

@@ -84,10 +84,12 @@ def join(request: JoinRequest) -> Outcome:
         print_status(f"{outcome.why}; joining again")
         since = time.monotonic()
 
-    was_cut_short = outcome.cause in (LeaveCause.TIME_LIMIT, LeaveCause.PREEMPTED)
+    # A time limit that is too short for a heal would be so again.
+    was_of_use = outcome.cause is LeaveCause.TIME_LIMIT and outcome.has_trained
+    was_cut_short = was_of_use or outcome.cause is LeaveCause.PREEMPTED
     wants_requeue = request.requeues and backend_of(candidate.spec.cluster).can_requeue
     print_status(outcome.why)
-    if was_cut_short and outcome.has_served and wants_requeue:
+    if was_cut_short and wants_requeue:
         _requeue(candidate.own.allocation.slurm_id)
     return outcome
 

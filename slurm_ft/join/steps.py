@@ -32,10 +32,6 @@ class OrderedSteps:
         self._ordered: set[str] = set()
 
     @property
-    def has_run_any(self) -> bool:
-        return bool(self._steps)
-
-    @property
     def results(self) -> dict[str, StepResult | None]:
         """Maps each ordered job step that was started to its result, or to None while it runs."""
         return {name: _result(self._steps[name].ended) for name in self._ordered if name in self._steps}

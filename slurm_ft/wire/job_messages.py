@@ -98,6 +98,6 @@ class JobOrders(TypedDict):
     terms: NotRequired[JobTerms]  # it has not joined yet
     steps: NotRequired[dict[str, StepOrder]]  # it has joined. Job steps that are not listed must be killed
     refusal: NotRequired[tuple[str, str]]  # an error and a hint
-    departure: NotRequired[tuple[str, str]]  # it has left: the LeaveCause, and the message
+    departure: NotRequired[tuple[str, str, bool]]  # it has left: the LeaveCause, the message, and `has_trained`
     is_other_session: NotRequired[bool]
     run_code: NotRequired[int]  # the run has ended with this exit code

@@ -1,5 +1,6 @@
 """Runs on a conda-forge Python, which lacks pidfd and memfd functions, and on a kernel without pidfd."""
 
+import configparser
 import os
 import re
 import signal
@@ -36,7 +37,9 @@ def kill_and_recover(run, python, prefix=()):
 @pytest.mark.compares
 @pytest.mark.skipif(not CONDA_PYTHON.exists(), reason="scripts/test creates .conda-python where micromamba exists")
 def test_kill_and_recover_on_conda_python(run):
-    requirements = re.search(r"install_requires =\n((?: .*\n)+)", (ROOT / "setup.cfg").read_text())[1].split()
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    requirements = setup["options"]["install_requires"].strip().splitlines()
     pip = [CONDA_PYTHON, "-m", "pip", "install", "--quiet", "--constraint", ROOT / "scripts/constraints.txt"]
     subprocess.run([*pip, *requirements], check=True)
     run.environment["PYTHONPATH"] = str(ROOT)

@@ -220,3 +220,35 @@ def test_a_job_needs_a_whole_replica_of_nodes_that_the_run_does_not_use(hosts, e
     lose_node(world, 1)
     refusal = job_decisions.why_refuse(hosts, world.supervisor.state)
     assert refusal is None if error is None else error in refusal.error
+
+
+def test_a_job_does_not_start_from_an_older_state_while_the_newest_may_return():
+    world = training(hosts=2)
+    for replica in (0, 1):
+        world.take(Kind.AGENT_UNREACHABLE, replica, step=1, host=world.replica(replica).hosts[0])
+    arrive(world, "a", "a0", "a1")
+    lose_node(world, 1)
+    assert world.replica(1).state is State.PARKED
+
+    world.take(Kind.AGENT_RECONNECTED, 0, step=1, host="node0")
+    assert world.replica(1).hosts == ("a0", "a1")
+
+
+def test_a_program_without_torchft_ends_if_it_was_started_with_absent_replicas():
+    world = World(3, absent=1)
+    world.up(0)
+    world.take(Kind.SEPARATE)
+    world.settle()
+    assert world.code == 93
+
+
+def test_only_a_job_whose_replica_has_committed_counts_as_having_trained():
+    world = with_joined_replica()
+    leave(world, "a", within=0.0)
+    world.exit(1)
+    arrive(world, "b", "b0")
+    world.join(1)
+    leave(world, "b", within=0.0)
+    world.exit(1)
+    assert job(world, "a").has_trained
+    assert not job(world, "b").has_trained

@@ -191,6 +191,12 @@ def with_jobs(seed, plan):
         strikes.insert(0, Strike("kill node", "begins step 3", host=f"node{rng.randrange(replicas * script.nodes)}"))
     first = _draw_visit(rng, script, has_faults)._replace(arrives=Moment("", rng.uniform(0.0, 8.0)))
     others = [_draw_visit(rng, script, has_faults) for _ in range(rng.choice([0, 1, 1, 2, 3]))]
+    if has_faults and rng.random() < 0.5:  # a fault then strikes just before or after a healed replica begins to leave
+        step = rng.randint(10, script.steps)
+        strikes[0 if vacant else 1 :] = [_draw_strike_with_jobs(rng, script)._replace(anchor=f"begins step {step}")]
+        ending = rng.choice([kind for kind in ANNOUNCED if kind != "time-limit"])
+        ends = Moment(f"begins step {step - 1}", rng.uniform(0.0, 5.0))
+        first = first._replace(nodes=max(first.nodes, script.nodes), ending=ending, ends=ends)
     return Plan(replace(script, visits=(first, *others)), strikes)
 
 

@@ -142,6 +142,23 @@ def committed_as_link_failed(judge, holder, lost_steps):
     return lost_steps <= 1 and failure is not None and bool(failure.data.get("link"))
 
 
+def peer_lost_as_it_left(judge, holder, lost_steps):
+    """A fault has killed the peer with the same state, and the controller has learned that only after the leave."""
+    left_at = left_with_job_at(judge, holder)
+    peers = (peer for peer in judge.attempts.values() if peer.was_killed and peer.state.includes(holder.state))
+    failures = (failure_of(judge, peer) for peer in peers)
+    return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
+
+
+def trained_after_leave(judge, holder, lost_steps):
+    """As at a stop, the only holder has saved what it had committed before. It has trained on so that a peer could
+    heal from it, but none has come in time."""
+    requests = [event for event in judge.cluster.events(Kind.SAVE_REQUESTED) if "only copy" in event.data["why"]]
+    first_lost = holder.state.at(holder.state.step - lost_steps + 1)
+    was_saved = any(request.t - UNIX_TIME < judge.committed_at[first_lost] for request in requests[-1:])
+    return was_saved and bool(left_with_job_at(judge, holder))
+
+
 DROPPED_STATE = (
     silent_holder,
     hung_at_stop,
@@ -151,6 +168,8 @@ DROPPED_STATE = (
     own_repeat_stopped,
     cut_off_by_stop,
     committed_as_link_failed,
+    peer_lost_as_it_left,
+    trained_after_leave,
 )
 
 # A complete final model is replaced by another.
@@ -232,6 +251,16 @@ def failure_of(judge, attempt):
     started = events(Kind.RANKS_STARTED, attempt.replica, attempt=attempt.number)[:1]
     lost = [event for event in events(Kind.AGENT_LOST, attempt.replica) if all(event.t > each.t for each in started)]
     return next(iter(events(Kind.RANK_FAILED, attempt.replica, attempt=attempt.number) + lost), None)
+
+
+def left_with_job_at(judge, attempt):
+    """Returns when the controller has stopped the attempt because its job leaves, or 0."""
+    events = judge.cluster.events
+    starts = events(Kind.RANKS_STARTED, attempt.replica)
+    for stop in events(Kind.STEP_ENDING, attempt.replica, reason_code="leave"):
+        if [start.data["attempt"] for start in starts if start.t <= stop.t][-1:] == [attempt.number]:
+            return stop.t - UNIX_TIME
+    return 0.0
 
 
 def _stopped_at(judge):

@@ -195,6 +195,8 @@ class Judge:
     def _check_repetition(self, final):
         """The last line says so if the result is not what the first replica to finish has held."""
         finished = [attempt for attempt in self.attempts.values() if attempt.has_finished]
+        # After the SIGTERM of a joined job, the controller cannot tell the end of the training from an early exit.
+        finished = [attempt for attempt in finished if not exemptions.left_with_job_at(self, attempt)]
         reported = [each for each in finished if self.cluster.events(Kind.RANK_DONE, each.replica, attempt=each.number)]
         first = min(reported or finished, key=lambda attempt: attempt.ended_at)
         if first.state != final and "own_writer_repeats" in self.exempted:

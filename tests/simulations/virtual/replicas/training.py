@@ -31,7 +31,7 @@ from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.stopping import ending
 from tests.simulations.virtual import programs
 from tests.simulations.virtual.cluster import simulating
-from tests.simulations.virtual.invariants import replica_of
+from tests.simulations.virtual.invariants import attempt_of, replica_of
 from tests.simulations.virtual.kernel import pause, sleep, this_process
 from tests.simulations.virtual.replicas.edges import OWN_ATTRIBUTES, torchft_edges
 from tests.simulations.virtual.replicas.jobs import Visit
@@ -91,6 +91,7 @@ class Script:
         steps: The number of sync steps. With DiLoCo, each has `interval` training steps of `step_seconds`.
         delay: DiLoCo's `fragment_sync_delay`.
         compile_seconds: What the first training step of each process takes in addition.
+        restart_seconds: What the imports take in addition, from a replica's second attempt on.
         transfer_latency: The seconds that each message of a heal takes.
         is_gloo: Whether a collective fails when a peer has left it. Otherwise it hangs, as with NCCL.
         heals_over_link: Whether a dead link also breaks state transfers.
@@ -129,6 +130,7 @@ class Script:
     fragments: int = 1
     delay: int = 0
     compile_seconds: float = 0.0
+    restart_seconds: float = 0.0
     transfer_latency: float = 0.0
     is_gloo: bool = True
     heals_over_link: bool = False
@@ -252,7 +254,8 @@ class Training:
 
     def rank(self, process):
         """Does what train/bootstrap.py does around a script."""
-        sleep(process.kernel.rng.uniform(*programs.IMPORT_SECONDS))
+        delay = self.script.restart_seconds if attempt_of(process) > 1 else 0.0
+        sleep(process.kernel.rng.uniform(*programs.IMPORT_SECONDS) + delay)
         self._variables.create_for(process)
         process.on_enter = partial(self._variables.switch_to, process)
         agent_socket = "\0" + os.environ[env.SOCKET].removeprefix("@")

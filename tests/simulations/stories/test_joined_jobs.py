@@ -10,6 +10,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.job_decisions import IDLE_LIMIT
 from slurm_ft.core.run_end import FIRST_UNFINISHED
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.run_folder import lease
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.invariants import MAX_IDLE
 from tests.simulations.virtual.replicas.jobs import Moment, Visit
@@ -146,7 +147,7 @@ def test_a_job_ends_when_the_head_job_is_killed_and_starts_no_head():
         cluster.signal(signal.SIGKILL, host="node0")
         cluster.until(lambda: not cluster.kernel.living(), within=MAX_IDLE / 2)
         assert job.state == "COMPLETED"
-        assert cluster.heads() == ["node0"]
+        assert lease.newest(cluster.paths.lease).epoch == 1
 
 
 @pytest.mark.parametrize("on_sigterm", ["exit", "break"])

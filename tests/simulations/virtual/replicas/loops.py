@@ -145,6 +145,7 @@ class Loop:
 
     def end_by_sigterm(self):
         self.witness.is_interrupted = True
+        sleep(0.3)  # the rest of the script, in which the peers finish the same step
 
     def shared_weights(self):
         return self.weights()

@@ -138,14 +138,18 @@ def test_a_job_without_a_use_ends_by_itself():
     assert training.queue.started[0].state == "COMPLETED"
 
 
-def test_a_job_ends_when_the_head_job_is_killed_and_starts_no_head():
+@pytest.mark.parametrize("is_node_lost", [False, True])
+def test_a_job_ends_when_the_head_job_is_killed_and_starts_no_head(is_node_lost):
     with replicating(1, Script(replicas=2, vacant=1, steps=1000, step_seconds=2.0)) as training:
         cluster = training.cluster
         job = cluster.join(["node1"])
         cluster.trains(1)
         cluster.slurm.on_job_end = lambda: None
-        cluster.signal(signal.SIGKILL, host="node0")
-        cluster.until(lambda: not cluster.kernel.living(), within=MAX_IDLE / 2)
+        if is_node_lost:  # Slurm then lists the head's job for another minute
+            cluster.kill_node("node0")
+        else:
+            cluster.signal(signal.SIGKILL, host="node0")
+        cluster.until(lambda: not cluster.kernel.living(), within=MAX_IDLE)
         assert job.state == "COMPLETED"
         assert lease.newest(cluster.paths.lease).epoch == 1
 
@@ -155,6 +159,8 @@ def test_a_script_that_ends_at_the_sigterm_of_its_job_does_not_finish_the_run(on
     training = run(Visit(ending="grace", ends=HAS_HEALED), on_sigterm=on_sigterm, steps=25)
     cluster = training.cluster
     assert [event.replica for event in cluster.events(Kind.RANK_DONE)] == [1, 0]
+    assert cluster.events(Kind.REPLICA_VACATED, 1)
+    assert cluster.events(Kind.RUN_ENDED)[0].data["why"] == "1 of 2 replicas finished"
     assert [event.replica for event in cluster.events(Kind.CHECKPOINT_STARTED, final=True)] == [0]
     assert training.model.step == 25
 

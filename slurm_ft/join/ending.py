@@ -27,6 +27,7 @@ from slurm_ft.wire.job_messages import LeaveRequest
 
 RETRY_INTERVAL = 30.0
 """Seconds between attempts to get the job's remaining time from Slurm."""
+LIMIT_POLL_INTERVAL = 300.0
 REQUEST_POLL_INTERVAL = 1.0
 LIMIT_MARGIN = 10.0
 """Seconds before the time limit at which the replicas are stopped at the latest."""
@@ -90,7 +91,7 @@ class JobEnding:
         self._leave(LeaveCause.REQUESTED, "the user has asked for that", self._patience)
 
     async def watch_time_limit(self, job_id: str, is_known: asyncio.Event) -> None:
-        """Leaves in time, right after a query to Slurm, because an administrator may have extended the limit."""
+        """Leaves in time, right after a query to Slurm, because the limit may have been extended or shortened."""
         while True:
             view = await asyncio.to_thread(SlurmClient().job, job_id)
             if isinstance(view, JobView) and isinstance(view.time_left, int):
@@ -101,7 +102,7 @@ class JobEnding:
             elif not isinstance(view.time_left, int) or not isinstance(view.time_limit, int):
                 return
             elif (pause := view.time_left - self._lead(view.time_limit)) > 0:
-                await asyncio.sleep(pause)
+                await asyncio.sleep(min(pause, LIMIT_POLL_INTERVAL))
             else:
                 self._leave(LeaveCause.TIME_LIMIT, "its time limit is near", self._time_to_leave(view.time_left))
                 return

@@ -129,8 +129,10 @@ def is_steady(state: RunState) -> bool:
     """Returns whether no timeout is pending, so that only a new event can change the result of `decide`."""
     if state.save or state.stop or state.first_done is not None:
         return False
-    if any(job.departure for job in state.joined_jobs):
-        return False
+    for job in state.joined_jobs:
+        is_idle = not any(state.job_of(replica) is job for replica in state.replicas)
+        if job.departure or is_idle:
+            return False
     present = (replica for replica in state.replicas if not replica.is_vacant)
     return all(replica.state in RANKS_RUN and not replica.unreachable for replica in present)
 

@@ -75,7 +75,7 @@ def test_a_move_by_snapshot_waits_until_the_heartbeats_of_all_nodes_report_the_p
     world = training(hosts=2, spares=1)
     supports(world, "snapshot")
     request(world, "node1")
-    coordinator = MoveCoordinator(world.policy, world.supervisor, agents=None, catalog=None)
+    coordinator = MoveCoordinator(world.policy, world.supervisor, agents=None, catalog=None, clock=lambda: world.now)
 
     def heartbeat(index, **status):
         message = {"attempt": 1, "methods": ["snapshot"], "pause": {"id": current(world).id, **status}}

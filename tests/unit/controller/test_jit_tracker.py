@@ -76,7 +76,7 @@ def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
     monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(steps, "_wait_for_event", tick)
     world.report(0)
-    job_steps = steps.Steps(None, None, world.agents, None, asyncio.run, None, world.tracker.protect_survivors)
+    job_steps = steps.Steps(None, None, world.agents, None, asyncio.run, None, world.tracker.protect_survivors, None)
     job_steps._steps[0] = handle, asyncio.Event()
     job_steps.end(world.replica(0), 5.0, list)
     assert handle.kill.called

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -113,7 +114,8 @@ def test_next_job_step_does_not_reuse_the_standby_name(tmp_path: Path) -> None:
         adopted = list[Launchable]()
         world.adopt = lambda request, pid: adopted.append(request) or Step(request)  # type: ignore[attr-defined]
         replica = Replica(0, ("d",), step=2, step_name="sft-spare-d-123456")
-        job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None, None)  # type: ignore[arg-type]
+        no_joined_jobs = mock.Mock(run_step=lambda *_, **__: None)
+        job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None, None, no_joined_jobs)
         job_steps.adopt(replica, 7)
         assert job_steps.launch(replica, 3).name == ""
         assert [request.name for request in (*adopted, world.launched[-1].request)] == [

@@ -47,6 +47,14 @@ DATA: dict[Kind, dict[str, Any]] = {
     K.PHASE: {"attempt": 3, "rank": 0, "phase": "checkpoint"},
     K.MOVE_PROBED: {"attempt": 3, "methods": ["peers"]},
     K.MOVE_STARTED: {"id": "m", "attempt": 3, "hosts": {"a": "Slurm drains a"}, "method": "peers"},
+    K.JOB_JOINED: {"job": "j", "job_id": "7", "hosts": ["x", "y"]},
+    K.JOB_LEAVING: {"job": "j", "cause": "requested", "why": "job 7 leaves", "within": 60.0},
+    K.JOB_LEFT: {"job": "j"},
+    K.REPLICA_PLACED: {"hosts": ["x", "y"]},
+    K.JOB_SUBMITTED: {"job_id": "7", "nodes": 2},
+    K.JOB_WITHDRAWN: {"job_id": "7"},
+    K.SUBMISSION_FAILED: {"why": "sbatch has failed"},
+    K.SUBMISSION_LIMIT: {"reached": True},
     K.RUN_ENDED: {"code": 0},
     K.STOP_REQUESTED: {"why": "stop", "code": 143},
     K.RUN_STARTED: {"replicas": [["a"]], "ranks_per_host": 1},
@@ -126,6 +134,10 @@ def test_transitions_match_the_table(state: State, kind: Kind) -> None:
     now = after(before, kind)
     if kind in TABLE[state]:
         assert now.state is TABLE[state][kind]
+    elif kind is K.REPLICA_VACATED and state in (S.PENDING, S.PARKED):
+        assert (now.state, now.hosts) == (S.PARKED, ())
+    elif kind is K.REPLICA_PLACED and state in (S.PARKED, S.FAILED):
+        assert (now.state, now.hosts) == (S.PENDING, ("x", "y"))
     else:
         if kind in (K.JIT_STARTED, K.JIT_ENDED):  # a write outlasts the states of its attempt
             assert now.jit.writing is (kind is K.JIT_STARTED)
@@ -662,4 +674,7 @@ def test_arbitrary_logs_never_raise_or_leave_a_final_state(log: list[Event], t: 
             continue
         for old, new in zip(before.replicas, state.replicas, strict=True):
             assert new.attempt >= old.attempt or event.kind is K.RANKS_STARTED
-            assert old.state not in FINAL or new == replace(old, committed=new.committed)
+            if event.kind in (K.JOB_JOINED, K.JOB_LEFT, K.REPLICA_PLACED):  # they take nodes, or give new ones
+                assert old.state not in (S.DONE, S.STOPPED) or new.state is old.state
+            else:
+                assert old.state not in FINAL or new == replace(old, committed=new.committed)

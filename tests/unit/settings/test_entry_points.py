@@ -85,7 +85,7 @@ def no_slurm(tmp_path, monkeypatch):
         spec = next(RunSpec.from_json(json.loads(word)) for word in shlex.split(command) if word.startswith('{"'))
         return Started(spec, SlurmFTExecutor._make_submission_file_text(executor, command, "").splitlines())
 
-    def head(paths, *_, spec):
+    def head(paths, *_, spec, replacement=None):
         return Started(spec, environ=dict(os.environ), folder=str(paths.root))
 
     def actors(mesh, *_):

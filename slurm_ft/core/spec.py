@@ -264,6 +264,8 @@ class Policy:
             steps or, with a preset, at the first checkpoint and at each resume.
         max_requeues: How often the run may requeue its Slurm job. -1 leaves it to the setting, or else unlimited.
         replenish: Submit a further Slurm job for the replicas that have no nodes, which then joins the run.
+        jobs: Above 1, the number of tasks of a job array that train this run together, each whenever it runs.
+        varying_batch: With several `jobs`, accept a global batch that shrinks with the number of replicas that train.
     """
 
     min_replicas: int = 1
@@ -309,6 +311,8 @@ class Policy:
     require_protection: bool = False
     max_requeues: int = -1
     replenish: bool = False
+    jobs: int = 1
+    varying_batch: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -321,6 +325,11 @@ class Policy:
     def restarts_unreported(self) -> bool:
         """Whether hang detection also restarts programs whose only visible progress is optimizer steps."""
         return self.hang_after_given or self.hang_after != Policy.hang_after
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several jobs share the run, so that none of them owns it."""
+        return self.jobs > 1
 
     @property
     def extends_saves(self) -> bool:

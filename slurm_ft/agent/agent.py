@@ -462,6 +462,8 @@ class Agent:
                 self._resend_everything()
             case "describe":
                 self._spawn(self._describe())
+            case "hurry":
+                self._link.request_heartbeat()
             case "ping":
                 self._link.outbox.flush()
                 self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})

@@ -51,6 +51,7 @@ class MoveCoordinator:
         self._catalog = catalog
         self._paused: dict[tuple[int, int], str] = {}  # the request for which each node has paused last
         self._asked_to_stop: set[int] = set()
+        self._hurried: set[int] = set()
         self._releases = Counter[int]()  # of each replica from its pause for a leave
 
     def on_heartbeat(self, agent: AgentRecord, message: protocol.Heartbeat) -> None:
@@ -61,6 +62,9 @@ class MoveCoordinator:
             return
         if agent.index == 0:
             self._record_methods(replica, message.get("methods", []))
+        if replica.id in self._hurried:
+            self._hurried.remove(replica.id)
+            self._supervisor.flush_all_commits()
         move = state.moves.current
         status = message.get("pause")
         if state.save and replica.id in state.awaited_snapshots:
@@ -90,6 +94,14 @@ class MoveCoordinator:
         step = status.get("step") if status and known == wanted else None
         if step != replica.paused_step:
             self._supervisor.record(Kind.LEAVE_PAUSED, replica.id, attempt=replica.attempt, step=step)
+            self._hurry_peers()
+
+    def _hurry_peers(self) -> None:
+        """Fetches the commits for which a leave waits. They would otherwise come with the next heartbeat."""
+        if self._supervisor.state.host_jobs:
+            for peer in job_decisions.awaited_peers(self._clock(), self._supervisor.state):
+                self._hurried.add(peer.id)
+                self._agents.send_to_host(peer.id, 0, {"type": "hurry"})
 
     def _on_paused(self, agent: AgentRecord, replica: Replica, move: Move, status: protocol.PauseStatus) -> None:
         if move.paused_at is not None or move.method is Method.CHECKPOINT:  # `check` records the latter
@@ -141,6 +153,7 @@ class MoveCoordinator:
 
         Also requests the snapshots for a stop, which has no time to wait for heartbeats.
         """
+        self._hurry_peers()
         state = self._supervisor.state
         for number in set(state.awaited_snapshots) - self._asked_to_stop:
             assert state.save is not None

@@ -174,6 +174,14 @@ def should_pause(now: float, replica: Replica, state: RunState) -> bool:
     return any(_has_commit(peer, replica.paused_step) for peer in donors)
 
 
+def awaited_peers(now: float, state: RunState) -> list[Replica]:
+    """Returns the replicas for whose commit a paused one waits. Their next step waits for that one's stop in turn."""
+    paused = (replica for replica in state.replicas if replica.state in RANKS_RUN and state.departure_of(replica))
+    waiting = (replica for replica in paused if not _has_waited_for_peers(now, replica, state))
+    steps = [replica.paused_step for replica in waiting if replica.paused_step is not None]
+    return [peer for peer in _staying_donors(state) if not _has_commit(peer, max(steps))] if steps else []
+
+
 def _has_commit(peer: Replica, step: int) -> bool:
     return peer.committed is not None and peer.committed >= step
 

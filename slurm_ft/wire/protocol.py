@@ -529,6 +529,12 @@ class Describe(_Message):
     type: Literal["describe"]
 
 
+class Hurry(_Message):
+    """Asks for a heartbeat now, with the reports that precede it."""
+
+    type: Literal["hurry"]
+
+
 class Start(_Message):
     """Starts the ranks of an attempt, with their rendezvous at `first_host` and `port`."""
 
@@ -733,6 +739,7 @@ Command = (
     | SigtermAnswer
     | Identify
     | Describe
+    | Hurry
     | Start
     | Clear
     | CollectRecords

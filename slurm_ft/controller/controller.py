@@ -121,6 +121,7 @@ class Controller:
         self._clock = Clock()
         self._agent_count = spec.replicas * spec.replica.hosts
         self._is_one_machine = backend_of(spec.cluster).is_one_machine
+        self._own_job = None if spec.policy.is_shared else launcher.allocation
         self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
         self._ticked_at = 0.0
 
@@ -129,7 +130,7 @@ class Controller:
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
         self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock, run_dir=str(paths.root))
         self.agents = AgentRegistry(server, heartbeat_interval(self._agent_count))
-        self._comment = JobComment(launcher.allocation)
+        self._comment = JobComment(self._own_job)
         launcher.note = self.supervisor.note
 
         # Each group needs only those before it.
@@ -216,8 +217,7 @@ class Controller:
         """Creates the parts that stop the run, and save its state in time."""
         spec = self._spec
         supervisor = self.supervisor
-        allocation = self._launcher.allocation
-        job_id = allocation.slurm_id if allocation else ""
+        job_id = self._own_job.slurm_id if self._own_job else ""
         is_batch_script = not self.lease.claim.silence and not is_mesh_worker(spec.replica.command)
         self.stopper = Stopper(
             policy=spec.policy,
@@ -233,7 +233,12 @@ class Controller:
         self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.agents, self.stopper, self.tasks.spawn)
         self.save_budget = SaveBudget(
             spec=spec,
-            estimate=SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command)),
+            estimate=SaveTime(
+                spec.policy,
+                self.checkpoints.catalog.index,
+                uses_sync_intervals(spec.replica.command),
+                sharers=lambda: self.training.progress.batch_sharers(supervisor.state),
+            ),
             state=supervisor.get_state,
             clock=self._clock,
             takes_requests=self.stopper.takes_requests,

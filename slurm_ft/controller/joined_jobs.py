@@ -33,6 +33,8 @@ from slurm_ft.wire.job_messages import JobOffer, JobOrders, JobReport, StepOrder
 
 QUERY_TIMEOUT = 5.0
 """Seconds to wait for Slurm. Two queries must be shorter than the agents' wait for the reason of a SIGTERM."""
+SILENT_AFTER = 1.5
+"""Seconds after which a job has missed a report."""
 
 
 def allocation_on(host: str, own: JobAllocation, state: RunState) -> JobAllocation:
@@ -145,7 +147,9 @@ class JoinedJobs:
         contact.steps = {name: step for name, step in contact.steps.items() if not step.has_ended}
         if contact.name:
             orders = {name: step.order for name, step in contact.steps.items()}
-            self.agents.send(contact.name, {"type": "job_orders", "steps": orders})
+            state = self.supervisor.state
+            has_trained = state.has_trained_in(state.jobs[job])
+            self.agents.send(contact.name, {"type": "job_orders", "steps": orders, "has_trained": has_trained})
 
     # The jobs' reports
 
@@ -184,12 +188,19 @@ class JoinedJobs:
         offer = report["offer"]
         if offer["session"] != self.session:
             self.agents.send(name, {"type": "job_orders", "is_other_session": True})
+        elif any(map(self._may_be_gone, job_decisions.holders_of(offer["hosts"], state))):
+            self.terms.offer(name)
         elif refusal := self._refusal(report):
             self.agents.send(name, {"type": "job_orders", "refusal": (refusal.error, refusal.hint)})
         elif report["is_checked"] and not state.stop and not state.training_is_finished:
             self._admit(report["id"], offer)
         else:
             self.terms.offer(name)
+
+    def _may_be_gone(self, job: JoinedJob) -> bool:
+        """Slurm may give the nodes of a killed job to the next before the run has given the first up."""
+        is_silent = time.monotonic() - self._contact(job.id).seen_at > SILENT_AFTER
+        return is_silent or job.departure is not None
 
     def _refusal(self, report: JobReport) -> Refusal | None:
         """Returns why the job cannot join, and records that once."""
@@ -215,6 +226,7 @@ class JoinedJobs:
             cpus_per_host=offer["cpus_per_host"],
             age=offer["age"],
             ends=offer["ends"],
+            restarts=offer["restarts"],
         )
 
     # Leaving

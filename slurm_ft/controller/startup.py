@@ -166,7 +166,9 @@ class SessionStartup:
         hosts = sorted(hosts, key=lambda name: (name in avoided, badness.get(name, 0)))  # those become the last spares
         layout = assign_to_run(hosts, spec)
         slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
-        outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
+        jobs: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
+        if spec.policy.is_shared:
+            jobs = {"jobs": spec.policy.jobs, "replica_size": spec.replica.hosts}
         roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
         submitit: dict[str, Any] = {"submitit": True} if is_submitit(spec.replica) else {}
         replenish: dict[str, Any] = {} if replenish_obstacle(spec) else {"replenish": spec.policy.replenish}
@@ -176,7 +178,7 @@ class SessionStartup:
             name=spec.name,
             folder=str(self.paths.root),
             job_id=job_id,
-            **outer_job,
+            **jobs,
             cluster=spec.cluster,
             head_host=host,
             replicas=[list(names) for names in layout.replicas],
@@ -220,7 +222,8 @@ class SessionStartup:
                 self.supervisor.note(layout)
             else:  # as under torchrun
                 self.supervisor.record(Kind.NOTE, **notes.routine(layout))
-        if absent := sum(replica.is_vacant for replica in self.supervisor.state.replicas):
+        absent = sum(replica.is_vacant for replica in self.supervisor.state.replicas)
+        if absent and not spec.policy.is_shared:
             folder = shlex.quote(str(self.paths.root))
             size = f"{spec.replicas - absent} of {spec.replicas} replicas"
             remedy = f"`slurm-ft join {folder}` in another job adds more"

@@ -53,7 +53,10 @@ class Stopper:
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
         for signum, (why, code) in SIGNALS.items():
-            loop.add_signal_handler(signum, self._on_signal, why, code)
+            if self.policy.is_shared:  # they concern only the head's job, which reports them like any other
+                loop.add_signal_handler(signum, lambda: None)
+            else:
+                loop.add_signal_handler(signum, self._on_signal, why, code)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # the head starts this process with them blocked
 
     def save(self, why: str, timeout: float) -> None:

@@ -22,6 +22,7 @@ while they wait for a quorum, so below `min_replicas` the Lighthouse is restarte
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -76,6 +77,8 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
         return [], {}
     if state.relaunch is not None and not state.stop:
         return _end_for_relaunch(state)
+    if state.array and not state.jobs and not state.stop:  # the head's own job is about to join
+        return [], {replica.id: replica.why for replica in state.replicas}
 
     # From here on, `spares` has only the nodes that may be taken. These copies of the state are never stored.
     state = replace(state, spares=tuple(filter(state.is_fit_spare, state.spares)))
@@ -362,9 +365,12 @@ def _stop(now: float, replica: Replica, state: RunState, policy: Policy, why_end
         return None
     if replica.id in state.cut_off and not state.is_saving(replica):
         return EndStep(replica.id, State.STOPPED, why, policy.kill_grace, reason), why
-    if state.stop and state.save and replica.state in RANKS_RUN:
+    departure = state.departure_of(replica)
+    time_left = departure.due - now if departure else math.inf  # its job must yet requeue itself
+    if state.stop and state.save and replica.state in RANKS_RUN and time_left > 0:
         return None, f"{why}; the ranks have {max(0.0, state.save.due - now):.0f} s left to save a checkpoint"
     grace = policy.stop_grace if replica.state in RANKS_RUN else policy.kill_grace
+    grace = min(grace, max(policy.kill_grace, time_left))
     return EndStep(replica.id, State.STOPPED, why, grace, reason), why
 
 

@@ -31,6 +31,7 @@ IDLE_LIMIT = 60.0
 PEER_HEARTBEATS = 3
 """Heartbeats for which a paused replica waits until its peers have reported the same commit. Its time is short."""
 SEPARATE_MODELS = "the replicas of this run do not use torchft, so each trains its own model"
+LAST_JOB_LEAVES = "no job of the run stays, so the next one that starts will resume it"
 
 
 class Refusal(NamedTuple):
@@ -51,6 +52,11 @@ def usable_nodes(hosts: Collection[str], state: RunState) -> list[str]:
         given_up = {*replica.missing, *state.removed} if has_no_step else set()
         taken.update(host for host in replica.hosts if host not in given_up)
     return [host for host in hosts if host not in taken]
+
+
+def holders_of(hosts: Collection[str], state: RunState) -> list[JoinedJob]:
+    """Returns the joined jobs that have one of these nodes."""
+    return [job for job in state.joined_jobs if any(state.job_on(host) is job for host in hosts)]
 
 
 def why_refuse(hosts: Collection[str], state: RunState) -> Refusal | None:
@@ -114,6 +120,8 @@ def why_too_few_stay(state: RunState, policy: Policy) -> str | None:
     staying = len(state.replicas) - homeless
     if not homeless or staying >= state.required_replicas(policy.min_replicas):
         return None
+    if state.array and not staying:
+        return LAST_JOB_LEAVES
     minimum = state.describe_minimum(policy.min_replicas)
     return f"only {staying} of {len(state.replicas)} replicas keep their nodes, and {minimum}"
 
@@ -129,7 +137,9 @@ def next_action(now: float, state: RunState) -> BeginLeave | SaveForLeave | EndJ
             if why := _why_unused(now, job, replicas, state):
                 return BeginLeave(job.id, LeaveCause.UNUSED, why)
         elif all(replica.state in FINAL for replica in replicas):
-            return EndJob(job.id)
+            is_held_by_stop = bool(state.array and state.stop) and now < job.departure.due  # it may have the head
+            if not is_held_by_stop:
+                return EndJob(job.id)
         elif _needs_checkpoint(job.departure, replicas, state):
             return SaveForLeave(f"job {job.slurm_id} leaves with the only copy of the state", job.departure.due - now)
     return None

@@ -1,4 +1,4 @@
-"""The state of the jobs that have joined a run. The head's own job is not among them.
+"""The state of the jobs that have joined a run. The head's own job is among them only in a shared run.
 
     JOB_JOINED        the job's nodes become spares
     REPLICA_PLACED    a replica that lacks nodes takes some of them, and STEP_LAUNCHED follows
@@ -60,6 +60,7 @@ class JoinedJob:
         ends: Its time limit when it joined, if it has one.
         left: When it left, if it has.
         has_trained: Whether a replica that has left it had committed there.
+        restarts: How often Slurm had requeued it before.
     """
 
     id: str
@@ -72,6 +73,7 @@ class JoinedJob:
     departure: Departure | None = None
     left: float | None = None
     has_trained: bool = False
+    restarts: int = 0
 
     @property
     def slurm_id(self) -> str:

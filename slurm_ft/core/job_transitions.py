@@ -27,6 +27,7 @@ def _joined(state: RunState, event: Event) -> RunState:
         task=str(data.get("task", "")),
         cpus_per_host=get_int(data, "cpus_per_host") or 1,
         ends=get_number(data, "ends"),
+        restarts=get_int(data, "restarts") or 0,
     )
     for replica in state.replicas:
         if not set(job.hosts).isdisjoint(replica.hosts):
@@ -91,6 +92,9 @@ def _forget_nodes(state: RunState, hosts: Collection[str]) -> RunState:
 def _release_nodes(state: RunState, replica: Replica, t: float) -> RunState:
     """Takes all nodes from a replica that has no job step. The healthy nodes of one that was not given up become
     spares."""
+    job = state.job_of(replica)
+    if job is not None and state.has_trained_in(job):
+        state = _with_job(state, replace(job, has_trained=True))
     unusable = {*replica.missing, *state.removed, *state.lost}
     healthy = [] if replica.state in FINAL else [host for host in replica.hosts if host not in unusable]
     vacant = replace(
@@ -114,8 +118,6 @@ def _vacated(state: RunState, event: Event) -> RunState:
     if replica is None or replica.state not in (State.PENDING, State.PARKED):
         return state
     job = state.job_of(replica)
-    if job is not None and replica.committed is not None and replica.progressed > job.since:
-        state = _with_job(state, replace(job, has_trained=True))
     if job is not None and job.departure is not None and job.departure.is_signaled:
         replica = replace(replica, failure=None)  # Slurm's signal may have ended its ranks, which is no restart
     return _release_nodes(state, replace(replica, why=str(event.data.get("why", ""))), event.t)

@@ -543,6 +543,7 @@ class RunState:
         jobs: The jobs that have joined in this session, including those that have left, by `JoinedJob.id`.
         host_jobs: Maps each node of a joined job to that ID.
         submissions: The jobs that the run has submitted for its absent replicas.
+        array: The job array whose tasks share the run, or '' if the head's job owns it.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -598,6 +599,7 @@ class RunState:
     jobs: Mapping[str, JoinedJob] = field(default_factory=dict)
     host_jobs: Mapping[str, str] = field(default_factory=dict)
     submissions: Submissions = field(default_factory=Submissions)
+    array: str = ""
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""
@@ -694,6 +696,11 @@ class RunState:
     def job_of(self, replica: Replica) -> JoinedJob | None:
         """Returns the joined job in which the replica lies, or None if it is vacant or in the head's job."""
         return self.job_on(replica.hosts[0]) if self.host_jobs and replica.hosts else None
+
+    def has_trained_in(self, job: JoinedJob) -> bool:
+        """Returns whether a replica has committed in this job."""
+        trained = (each for each in self.replicas if each.committed is not None and each.progressed > job.since)
+        return job.has_trained or any(self.job_of(replica) is job for replica in trained)
 
     def departure_of(self, replica: Replica) -> Departure | None:
         """Returns the departure of the replica's job, if that is leaving."""

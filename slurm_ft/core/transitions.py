@@ -47,6 +47,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_SIGTERM = 143
 NO_NODES_AT_START = "the run's first job has no nodes for it"
+NO_JOB_YET = "no job of the run has nodes for it yet"
 
 
 def fold(events: Iterable[Event]) -> RunState:
@@ -76,13 +77,15 @@ def _run_started(_: RunState, event: Event) -> RunState:
     attempts = data.get("attempts", {})
     steps = data.get("steps", {})
     ranks_per_host = int(data["ranks_per_host"])
+    array = str(data["job_id"]) if data.get("jobs") else ""
+    why_vacant = NO_JOB_YET if array else NO_NODES_AT_START
     replicas = tuple(
         Replica(
             id=number,
             hosts=tuple(hosts),
-            vacant_nodes=0 if hosts else len(data["replicas"][0]),
+            vacant_nodes=0 if hosts else int(data.get("replica_size") or len(data["replicas"][0])),
             state=State.PENDING if hosts else State.PARKED,
-            why="" if hosts else NO_NODES_AT_START,
+            why="" if hosts else why_vacant,
             ranks_per_host=ranks_per_host,
             since=event.t,
             attempt=int(attempts.get(str(number), 0)),
@@ -105,6 +108,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         tests_pairs=bool(data.get("tests_pairs")),
         is_requeued=bool(data.get("restart")),
         submissions=replenish_state.Submissions.at_start(event),
+        array=array,
     )
 
 

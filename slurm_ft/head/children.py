@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
+from signal import SIGTERM, Signals
 
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.launch.process import WatchedProcess
@@ -32,10 +33,11 @@ def _blocked(signals: Iterable[int]) -> Iterator[None]:
 
 
 class Child:
-    """A process that the head restarts. `argv` is called at each start."""
+    """A process that the head restarts. `argv` is called at each start. It gets `end_signal` if the head dies."""
 
-    def __init__(self, argv: Callable[[], Sequence[str]], log: Path) -> None:
+    def __init__(self, argv: Callable[[], Sequence[str]], log: Path, end_signal: Signals = SIGTERM) -> None:
         self._argv = argv
+        self._end_signal = end_signal
         self._log = log
         self._crashes: list[float] = []
         self._pass_fds: tuple[int, ...] = ()
@@ -51,7 +53,7 @@ class Child:
                 stderr=log,
                 process_group=0,
                 pass_fds=self._pass_fds,
-                preexec_fn=die_with_parent(os.getpid(), signal.SIGTERM),
+                preexec_fn=die_with_parent(os.getpid(), self._end_signal),
             )
         self.started = time.monotonic()
         self.watched = WatchedProcess(process.pid, process)
@@ -69,6 +71,11 @@ class Child:
     def signal(self, signum: int) -> None:
         if self.watched is not None:
             self.watched.signal(signum)
+
+    async def end(self) -> None:
+        self.signal(self._end_signal)
+        if self.watched is not None:
+            await self.wait()
 
     def may_restart(self) -> bool:
         """Counts a crash, and returns False after more than MAX_CRASHES within CRASH_WINDOW seconds."""
@@ -93,8 +100,8 @@ class ControllerChild(Child):
     even while the file system is down.
     """
 
-    def __init__(self, argv: Callable[[int], Sequence[str]], log: Path) -> None:
-        super().__init__(lambda: argv(*self._pass_fds), log)
+    def __init__(self, argv: Callable[[int], Sequence[str]], log: Path, end_signal: Signals = SIGTERM) -> None:
+        super().__init__(lambda: argv(*self._pass_fds), log, end_signal)
         self._result_pipe = -1
 
     def start(self) -> None:

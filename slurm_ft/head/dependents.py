@@ -25,19 +25,22 @@ AFTEROK = re.compile(r"\bafterok:(\d+(?:_\d+)?)(?=$|[,?])")
 def redirected(dependency: str, earlier: Collection[str], job_id: str, kind: str = "afterok") -> str | None:
     """Returns a dependency that waits for `job_id` in place of the `earlier` jobs, or None if it names none."""
 
-    def redirect(found: re.Match[str]) -> str:
+    def replacement(found: re.Match[str]) -> str:
         return f"{kind}:{job_id}" if found[1] in earlier else found[0]
 
     before = STATE.sub("", dependency)
-    after = AFTEROK.sub(redirect, before)
+    after = AFTEROK.sub(replacement, before)
     return after if after != before else None
 
 
 def pass_on(chain: Sequence[str], job_id: str, client: SlurmClient) -> None:
     """Makes the user's jobs that wait for an earlier job of the chain wait for `job_id`, as far as Slurm responds."""
-    if job_id not in chain[1:]:
-        return
-    earlier = chain[: chain.index(job_id)]
+    if job_id in chain[1:]:
+        redirect(chain[: chain.index(job_id)], job_id, client)
+
+
+def redirect(earlier: Collection[str], job_id: str, client: SlurmClient) -> None:
+    """Makes the user's jobs that wait for one of the `earlier` jobs wait for `job_id` instead."""
     with contextlib.suppress(SlurmFTError):
         waiting = client.dependencies()
         if isinstance(waiting, Unreachable):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from slurm_ft.core import missing_nodes
 from slurm_ft.core.state import RunState
@@ -31,13 +31,17 @@ def exclude(paths: RunPaths, jobs: Iterable[str], client: SlurmClient) -> None:
         apply(choose(paths, job, client), job, client)
 
 
-def choose(paths: RunPaths, job: str, client: SlurmClient, size: int = 0) -> set[str] | None:
+def choose(
+    paths: RunPaths, job: str, client: SlurmClient, size: int = 0, unfit: Collection[str] = ()
+) -> set[str] | None:
     """Returns all nodes that the job should exclude, or None for no change.
 
-    `size` is its number of nodes. Slurm does not report that for a running job that has lost some.
+    `size` is its number of nodes. Slurm does not report that for a running job that has lost some. A job that
+    was refused on the nodes `unfit` avoids them once, and also those of the run's other jobs.
     """
-    state = _last_state(paths)
-    unwanted = _unwanted(state)
+    state = last_state(paths)
+    avoided = [*unfit, *state.host_jobs] if unfit else []
+    unwanted = list(dict.fromkeys([*_unwanted(state), *avoided]))
     added: dict[str, list[str]] = {}
     with contextlib.suppress(RunFolderError):
         added = read_json(paths.excluded)
@@ -74,7 +78,7 @@ def apply(excluded: set[str] | None, job: str, client: SlurmClient) -> None:
         _log(job, f"cannot change its excluded nodes: {response.reason}")
 
 
-def _last_state(paths: RunPaths) -> RunState:
+def last_state(paths: RunPaths) -> RunState:
     # Imported lazily: it loads zmq and asyncio, which would slow down commands such as `status`.
     from slurm_ft.controller.history import History
 

@@ -3,6 +3,9 @@
 Both children get SIGTERM if the head dies, so the run still stops cleanly. If the whole node fails, an agent starts a
 new head on its own node (agent/failover.py, submit/takeover.py). A head that was only suspended or partitioned then
 finds itself deposed, and terminates its children without touching the job steps.
+
+The head of a shared run (join/seat.py) is not concerned by its job's signals and time limit. Its children outlast
+Slurm's SIGTERM, and are killed when it ends.
 """
 
 from __future__ import annotations
@@ -86,11 +89,14 @@ class Head:
         self._lease = lease
         self._alarm = TimeLimitAlarm(paths, spec.policy, warn_in, slack)
         self._warning_signal = warning_signal
+        self._end_signal = signal.SIGKILL if spec.policy.is_shared else signal.SIGTERM
         self._controller = ControllerChild(
-            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log
+            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log, self._end_signal
         )
         self._renewer = Renewer.HEAD
-        self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log)
+        self._lighthouse = Child(
+            lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log, self._end_signal
+        )
         self._with_lighthouse = lighthouse.extension_path() is not None
         self._lighthouse_address = ""
         self._last_port = 0
@@ -100,14 +106,10 @@ class Head:
 
     async def run(self) -> int:
         """Supervises both children until the run ends, and returns its exit code. Raises Deposed after a takeover."""
-        loop = asyncio.get_running_loop()
-        for signum in SIGNALS:
-            loop.add_signal_handler(signum, self._on_signal, signum)
-        if self._warning_signal and self._warning_signal not in SIGNALS:
-            loop.add_signal_handler(self._warning_signal, self._forward, WARNING_SIGNAL)
         try:
             self._tasks.append(asyncio.ensure_future(self._watch_lease()))
-            self._tasks.append(asyncio.ensure_future(self._warn_before_time_limit()))
+            if not self._policy.is_shared:
+                self._follow_job()
             if self._with_lighthouse:
                 retry(self._start_lighthouse)
                 await self._require_address()
@@ -118,9 +120,18 @@ class Head:
         finally:
             for task in self._tasks:
                 task.cancel()
-            self._lighthouse.signal(signal.SIGTERM)
-            if self._lighthouse.watched is not None:
-                await self._lighthouse.wait()
+            if self._policy.is_shared:
+                await self._controller.end()
+            await self._lighthouse.end()
+
+    def _follow_job(self) -> None:
+        """Has the run stop when this job is signaled, or nears its time limit."""
+        loop = asyncio.get_running_loop()
+        for signum in SIGNALS:
+            loop.add_signal_handler(signum, self._on_signal, signum)
+        if self._warning_signal and self._warning_signal not in SIGNALS:
+            loop.add_signal_handler(self._warning_signal, self._forward, WARNING_SIGNAL)
+        self._tasks.append(asyncio.ensure_future(self._warn_before_time_limit()))
 
     async def _warn_before_time_limit(self) -> None:
         is_due = await self._alarm.wait()
@@ -163,7 +174,7 @@ class Head:
             with contextlib.suppress(OSError):
                 deposed = await asyncio.to_thread(self._maintain_lease)
             await asyncio.sleep(DEPOSED_GRACE if deposed else RENEW)
-        self._lighthouse.signal(signal.SIGTERM)
+        self._lighthouse.signal(self._end_signal)
         self._controller.signal(signal.SIGKILL)
 
     def _maintain_lease(self) -> bool:
@@ -238,7 +249,7 @@ class Head:
         Later, every exit before the end of the run counts as a crash.
         """
         is_failover = self._lease.claim.silence > 0
-        has_begun = is_failover
+        has_begun = is_failover or self._policy.is_shared  # other jobs may be training
         while True:
             await self._start_controller(is_restart=has_begun)
             if self._stop_signal:  # received before this controller started
@@ -325,5 +336,6 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, las
         f"--most-join-timeout-ms={max_timeout_ms}",
         f"--quorum-tick-ms={options.quorum_tick_ms}",
         f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
+        *(["--outlast-sigterm"] if spec.policy.is_shared else []),
         *(["--between"] if uses_sync_intervals(spec.replica.command) else []),
     ]

@@ -170,26 +170,28 @@ def requeue_or_end(
     size = len(session.hosts)
     has_shrunk = job is not None and job.nodes < size
     try:
-        _requeue(paths, client, name, size, has_shrunk)
-    except _RequeueFailed as error:
+        requeue_job(paths, client, name, size, has_shrunk)
+    except RequeueFailed as error:
         with contextlib.suppress(OSError):
             paths.again.unlink()
         return RequeuePlan(f"the job could not be requeued: {error} ({RESUBMIT})")
     return chosen
 
 
-class _RequeueFailed(Exception):
+class RequeueFailed(Exception):
     """Slurm has refused the requeue, or has stayed unreachable."""
 
 
-def _requeue(paths: RunPaths, client: SlurmClient, job: str, size: int, has_shrunk: bool) -> None:
-    """Requeues this process's job of `size` nodes, and keeps it off the bad ones. Raises _RequeueFailed."""
-    excluded = exclusion.choose(paths, job, client, size)
+def requeue_job(
+    paths: RunPaths, client: SlurmClient, job: str, size: int, has_shrunk: bool, unfit: Collection[str] = ()
+) -> None:
+    """Requeues this process's job of `size` nodes, and keeps it off bad and `unfit` ones. Raises RequeueFailed."""
+    excluded = exclusion.choose(paths, job, client, size, unfit)
     if excluded is not None and client.requeue_excluding(job, excluded, has_shrunk):
         return
     result = RetryBudget().call(partial(client.requeue, job))
     if not isinstance(result, Done):
-        raise _RequeueFailed(getattr(result, "reason", "") or "Slurm does not know the job")
+        raise RequeueFailed(getattr(result, "reason", "") or "Slurm does not know the job")
     exclusion.apply(excluded, job, client)
 
 

@@ -11,6 +11,8 @@ import contextlib
 import os
 import signal
 import time
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from slurm_ft import __version__, env
@@ -37,7 +39,7 @@ from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_en
 from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.slurm.srun_command import array_task
+from slurm_ft.launch.slurm.srun_command import allocation_from, array_task
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import is_mesh_worker
 from slurm_ft.run_folder import event_log, preserved
@@ -112,6 +114,16 @@ def supervise_run(
         raise
     finally:
         release_run(paths, spec, lease, code)
+
+
+def begin_shared_session(paths: RunPaths, spec: RunSpec, location: HeadLocation, lease: Lease) -> None:
+    """Prepares a session that has no nodes of its own. `location.job_id` is its job array. Raises SlurmFTError."""
+    with _writing_folder(paths):
+        _enter_folder(paths, spec, location, lease)
+        session = _new_session(paths, spec, replace(location, hosts=()))
+        retry(replace(session, gpus_per_host=allocation_from(os.environ).gpus_per_host).write, paths)
+        create_jit_directory(paths, spec)
+        make_keys(paths)
 
 
 def _check_node_count(spec: RunSpec, location: HeadLocation) -> None:
@@ -193,21 +205,23 @@ def run_head(
     warning_signal: int = 0,
     slack: float = 0.0,
 ) -> int:
-    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over.
-
-    After a success, deletes the run's just-in-time checkpoints, except in a mesh.
-    """
+    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
     code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
-    # A program may close its mesh without having continued the training that these states belong to.
-    if code == EXIT_DONE and not is_mesh_worker(spec.replica.command):
-        delete_jit_checkpoints(paths, spec)
-        preserved.finish(paths.root)
+    clean_up_after_success(paths, spec, code)
     if code == EXIT_TRY_AGAIN and backend_of(spec.cluster).can_requeue:
         # The requeue sends SIGTERM, also to Slurm's commands. Nodes are excluded and the job log is completed after it.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     return code
+
+
+def clean_up_after_success(paths: RunPaths, spec: RunSpec, code: int) -> None:
+    """Deletes the just-in-time checkpoints of a run that has ended with code 0."""
+    # A program may close its mesh without having continued the training that these states belong to.
+    if code == EXIT_DONE and not is_mesh_worker(spec.replica.command):
+        delete_jit_checkpoints(paths, spec)
+        preserved.finish(paths.root)
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:
@@ -227,23 +241,31 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
 
 
 def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
-    """Acquires the lease, installs this job's spec, and deletes outdated requests. Returns the lease.
-
-    Raises UsageError or RunFolderError.
-    """
-    try:
+    """Acquires the lease, and enters the folder. Returns the lease. Raises UsageError or RunFolderError."""
+    with _writing_folder(paths):
         lease = retry(_acquire_lease, paths, spec, location)
-        retry(install_spec, paths, spec)
-        retry(create_seed, paths)
-        retry(_record_submission, paths, spec, location, lease.epoch)
+        _enter_folder(paths, spec, location, lease)
+    return lease
+
+
+@contextlib.contextmanager
+def _writing_folder(paths: RunPaths) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         hint = "choose another with --run-dir"
         if error.errno in NO_ROOM:  # in another folder, a training would start over
             hint = "free some space there, and submit the job again"
         raise RunFolderError(f"the run folder `{paths.root}` cannot be written: {error.strerror}", hint) from None
+
+
+def _enter_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation, lease: Lease) -> None:
+    """Installs this job's spec, and deletes outdated requests."""
+    retry(install_spec, paths, spec)
+    retry(create_seed, paths)
+    retry(_record_submission, paths, spec, location, lease.epoch)
     paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
     _discard_stop_of_other_jobs(paths, location.job_id)
-    return lease
 
 
 def _acquire_lease(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
@@ -280,8 +302,12 @@ def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, e
         begin_submission(paths, location.job_id, [location.job_id], spec, files, follows_failure=True)
         return
 
-    job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
-    continued = continued_jobs(paths, job_id, os.environ)
+    if spec.policy.is_shared:
+        job_id = location.job_id
+        continued = {job_id}
+    else:
+        job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
+        continued = continued_jobs(paths, job_id, os.environ)
     events = event_log.read(paths.events) if continued else ()
     ending = summarize_last_session(events, EXIT_TRY_AGAIN)
     has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself

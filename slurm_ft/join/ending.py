@@ -19,15 +19,19 @@ from slurm_ft import env
 from slurm_ft.core.decide import LAST_SAVE_TIMEOUT
 from slurm_ft.core.job_state import KILL_WAIT, LeaveCause
 from slurm_ft.core.spec import Policy
+from slurm_ft.head.alarm import WARNING_TOLERANCE
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.time_limit import is_fatal, lead_seconds, warning_seconds
 from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.files import read_number
 from slurm_ft.wire.job_messages import LeaveRequest
 
 RETRY_INTERVAL = 30.0
 """Seconds between attempts to get the job's remaining time from Slurm."""
 LIMIT_POLL_INTERVAL = 300.0
+ESTIMATE_POLL_INTERVAL = 5.0
 REQUEST_POLL_INTERVAL = 1.0
 LIMIT_MARGIN = 10.0
 """Seconds before the time limit at which the replicas are stopped at the latest."""
@@ -37,11 +41,13 @@ WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 class JobEnding:
     """`on_change` is called when `request` has changed. `ends` is the Unix time of the time limit, once it is known."""
 
-    def __init__(self, policy: Policy, on_change: Callable[[], None]) -> None:
+    def __init__(self, paths: RunPaths, policy: Policy, on_change: Callable[[], None]) -> None:
+        self._paths = paths
         self._policy = policy
         self._on_change = on_change
         self._request: LeaveRequest | None = None
         self._due = math.inf
+        self._extra_lead = 0.0
         self.ends: float | None = None
         self.is_interrupted = False
         """Whether the user has pressed Ctrl-C twice."""
@@ -70,7 +76,14 @@ class JobEnding:
         loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
 
     def _on_warning(self) -> None:
-        self._leave(LeaveCause.TIME_LIMIT, "its time limit or a preemption is near", self._policy.save_within)
+        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
+        time_left = self.ends - time.time() if self.ends else math.inf
+        is_for_limit = job_signal is not None and time_left <= job_signal.seconds + WARNING_TOLERANCE
+        within = time_left - LIMIT_MARGIN if is_for_limit else self._policy.save_within
+        self._leave(LeaveCause.TIME_LIMIT, "its time limit or a preemption is near", within)
+
+    def leave_without_script(self) -> None:
+        self._leave(LeaveCause.LOST, "the node of its script has failed", self._patience)
 
     def _on_interrupt(self) -> None:
         self.is_interrupted = self._request is not None
@@ -101,21 +114,38 @@ class JobEnding:
                 await asyncio.sleep(RETRY_INTERVAL)
             elif not isinstance(view.time_left, int) or not isinstance(view.time_limit, int):
                 return
-            elif (pause := view.time_left - self._lead(view.time_limit)) > 0:
-                await asyncio.sleep(min(pause, LIMIT_POLL_INTERVAL))
+            elif view.time_left > self._lead(view.time_limit):
+                await self._wait_for_lead(view.time_left, view.time_limit)
             else:
                 self._leave(LeaveCause.TIME_LIMIT, "its time limit is near", self._time_to_leave(view.time_left))
                 return
 
+    async def _wait_for_lead(self, time_left: float, time_limit: float) -> None:
+        """Returns when it is time to leave, or to ask Slurm again."""
+        began = time.monotonic()
+        while (waited := time.monotonic() - began) < LIMIT_POLL_INTERVAL:
+            pause = time_left - waited - self._lead(time_limit)
+            if pause <= 0:
+                return
+            await asyncio.sleep(min(pause, ESTIMATE_POLL_INTERVAL))
+
+    async def watch_save_time(self) -> None:
+        """Follows the controller's estimate of a checkpoint, because this job may be the last to hold the state."""
+        while self._policy.extends_saves:
+            needed = await asyncio.to_thread(read_number, self._paths.save_seconds) or 0.0
+            self._extra_lead = max(0.0, needed - self._policy.save_within)
+            await asyncio.sleep(ESTIMATE_POLL_INTERVAL)
+
     def _lead(self, time_limit: float) -> float:
         """Returns how many seconds before its time limit the job begins to leave. It trains for half of its time."""
         job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
-        if job_signal is None:
-            return min(warning_seconds(self._policy), time_limit / 2)
-        return min(lead_seconds(self._policy, job_signal, is_fatal(job_signal, os.environ)), time_limit / 2)
+        lead: float = warning_seconds(self._policy)
+        if job_signal is not None:
+            lead = lead_seconds(self._policy, job_signal, is_fatal(job_signal, os.environ))
+        return min(lead + self._extra_lead, time_limit / 2)
 
     def _time_to_leave(self, time_left: float) -> float:
-        return min(time_left, warning_seconds(self._policy)) - LIMIT_MARGIN
+        return min(time_left, warning_seconds(self._policy) + self._extra_lead) - LIMIT_MARGIN
 
 
 def _consume(path: Path) -> bool:

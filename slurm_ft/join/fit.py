@@ -99,6 +99,8 @@ def check_kind_of_run(spec: RunSpec) -> None:
         raise UsageError("the run is on Kubernetes, which replaces lost nodes itself", "only Slurm's jobs can join")
     if spec.roles or is_mesh_worker(spec.replica.command):
         raise UsageError("the run is a mesh, whose processes belong to its program's job", "give it spare nodes")
+    if spec.policy.is_shared:
+        raise UsageError("the run has --jobs, and consists of the tasks of its job array", "stop it, and submit more")
     if spec.replicas == 1:
         hint = "only programs with replicas train on in part; see `slurm-ft docs replicas`"
         raise UsageError("the run has one replica, which must lie within one job", hint)

@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, NO_FABRIC, helper_argv, step_environment
@@ -27,17 +27,20 @@ POLL_INTERVAL = 30.0
 
 
 @contextlib.contextmanager
-def guarding(own: Session) -> Iterator[None]:
-    """Runs the guard during the block, if this process is on one of several nodes of its job."""
+def guarding(own: Session, program: Sequence[str] = ("-m", __name__)) -> Iterator[None]:
+    """Runs the guard during the block, if this process is on one of several nodes of its job.
+
+    `program` has Python's arguments for it, which the job's ID and this node follow.
+    """
     here = os.environ.get("SLURMD_NODENAME", "")
     others = [host for host in own.hosts if host != here]
     if here not in own.hosts or not others:
         yield
         return
-    program = [*own_python(), "-m", __name__, own.allocation.slurm_id, here]
+    argv = [*own_python(), *program, own.allocation.slurm_id, here]
     options = ("--gres=none", NO_FABRIC, "--exact", *INDEPENDENT_TASKS)
     client = subprocess.Popen(
-        helper_argv(own.allocation, "sft-guard", others[-1:], program, *options),
+        helper_argv(own.allocation, "sft-guard", others[-1:], argv, *options),
         env=step_environment(os.environ, ""),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -50,15 +53,24 @@ def guarding(own: Session) -> Iterator[None]:
         client.terminate()
 
 
-def guard(job_id: str, script_host: str) -> None:
-    """Cancels the job once Slurm has removed that node from it. Replicas on its other nodes then leave as usual."""
-    client = SlurmClient()
+def wait_for_loss(job_id: str, script_host: str) -> None:
+    """Returns once Slurm has removed that node from the job."""
     while True:
         time.sleep(POLL_INTERVAL)
-        view = client.job(job_id)
-        has_lost_script = isinstance(view, JobView) and bool(view.nodelist) and script_host not in expand(view.nodelist)
-        if has_lost_script and not isinstance(client.cancel(job_id), Unreachable):
+        view = SlurmClient().job(job_id)
+        if isinstance(view, JobView) and view.nodelist and script_host not in expand(view.nodelist):
             return
+
+
+def cancel(job_id: str) -> None:
+    """Replicas on the job's other nodes then leave as usual."""
+    while isinstance(SlurmClient().cancel(job_id), Unreachable):
+        time.sleep(POLL_INTERVAL)
+
+
+def guard(job_id: str, script_host: str) -> None:
+    wait_for_loss(job_id, script_host)
+    cancel(job_id)
 
 
 if __name__ == "__main__":

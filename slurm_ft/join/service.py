@@ -1,25 +1,28 @@
 """Offers this job's nodes to the controller, and carries out its orders until the job may end.
 
 The controller's side is controller/joined_jobs.py. Like an agent, this process outlasts a controller that restarts or
-moves, but it never starts a head.
+moves.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from typing import Any
 
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.failover import CHECK_LEASE_AFTER, stale_after
+from slurm_ft.core.decide import LAST_SAVE_TIMEOUT
 from slurm_ft.core.job_decisions import IDLE_LIMIT, Refusal
 from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.join import fit
 from slurm_ft.join.ending import JobEnding
-from slurm_ft.join.steps import OrderedSteps
+from slurm_ft.join.steps import InheritedSteps, OrderedSteps
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.slurm.srun import CANCEL_TIMEOUT
@@ -40,10 +43,12 @@ class Outcome:
 
     Attributes:
         why: The message for the user.
-        cause: Why this job has left, or None if the run has ended or this job was refused.
+        cause: Why this job has left, or None if it had no reason of its own.
         refusal: Why it was refused, if it was.
         may_rejoin: Whether the run goes on without knowing this job, which can offer its nodes again.
         has_trained: Whether one of its replicas has committed.
+        has_joined: Whether the run has accepted it.
+        run_code: The run's exit code, if that has ended.
     """
 
     why: str
@@ -51,6 +56,8 @@ class Outcome:
     refusal: Refusal | None = None
     may_rejoin: bool = False
     has_trained: bool = False
+    has_joined: bool = False
+    run_code: int | None = None
 
 
 @dataclass(frozen=True)
@@ -62,6 +69,7 @@ class Candidate:
         own: This job's resources. Its `id` becomes `JoinedJob.id`.
         problem: Why it does not fit, if that is known already. The run's log shall say so too.
         since: When it began to hold its nodes for this run, by time.monotonic().
+        is_heir: Whether it has joined already, and this process replaces one that has died with its node.
     """
 
     paths: RunPaths
@@ -70,6 +78,7 @@ class Candidate:
     own: Session
     problem: Refusal | None
     since: float
+    is_heir: bool = False
 
 
 class JobService:
@@ -78,30 +87,45 @@ class JobService:
     def __init__(self, candidate: Candidate, say: Callable[[str], None]) -> None:
         self._candidate = candidate
         self._say = say
+        self._is_shared = candidate.spec.policy.is_shared
         self._backend = backend_of(candidate.spec.cluster)
         self._outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks(self._on_task_error)
         # The ID makes the connection's name unique, because the processes of two jobs may have the same PID.
         identity: AgentIdentity = {"replica": -1, "step": int(candidate.own.id, 16), "index": 0, "host": ""}
         self._link = ControllerLink(candidate.paths, identity, label_reports=False)
-        self._ending = JobEnding(candidate.spec.policy, self._link.request_heartbeat)
+        self._ending = JobEnding(candidate.paths, candidate.spec.policy, self._link.request_heartbeat)
         launcher = self._backend.launcher(candidate.spec, candidate.own)
-        self._steps = OrderedSteps(candidate.paths, launcher, self._tasks.spawn, self._link.request_heartbeat)
+        steps = InheritedSteps if candidate.is_heir else OrderedSteps
+        self._steps = steps(candidate.paths, launcher, self._tasks.spawn, self._link.request_heartbeat)
         self._problem = candidate.problem
         self._terms: asyncio.Future[JobTerms] | None = None
-        self._is_checked = False
+        self._is_checked = candidate.is_heir
         self._has_joined = False
+        self._has_trained = False
         self._began = time.monotonic()
 
-    async def run(self) -> Outcome:
+    def silence(self) -> float:
+        return self._link.silence()
+
+    def is_leaving(self) -> bool:
+        return self._ending.request is not None
+
+    async def run(self, *companions: Coroutine[Any, Any, None]) -> Outcome:
+        """Serves the run. The `companions` run meanwhile."""
         candidate = self._candidate
         self._ending.handle_signals()
+        if candidate.is_heir:
+            self._ending.leave_without_script()
+        for companion in companions:
+            self._tasks.spawn(companion)
         if self._backend.has_time_limit:
             is_known = asyncio.Event()
+            self._tasks.spawn(self._ending.watch_save_time())
             self._tasks.spawn(self._ending.watch_time_limit(candidate.own.allocation.slurm_id, is_known))
             await is_known.wait()
         self._tasks.spawn(self._ending.watch_requests(candidate.paths.leave_request(candidate.own.id)))
-        if self._problem is None:
+        if self._problem is None and not self._is_checked:
             self._tasks.spawn(self._check())
         for task in (self._report(), self._obey(), self._watch_head(), self._link.request_heartbeats_on_connect()):
             self._tasks.spawn(task)
@@ -111,9 +135,19 @@ class JobService:
         self._link.close(0)
         return self._outcome.result()
 
-    def _end(self, why: str, cause: LeaveCause | None = None, refusal: Refusal | None = None, **more: bool) -> None:
+    def _end(self, why: str, cause: LeaveCause | None = None, refusal: Refusal | None = None, **more: Any) -> None:
+        if cause is None and (leave := self._ending.request):
+            cause = LeaveCause(leave["cause"])
+        stay = {"has_trained": self._has_trained, "has_joined": self._has_joined}
         if not self._outcome.done():
-            self._outcome.set_result(Outcome(why, cause, refusal, **more))
+            self._outcome.set_result(Outcome(why, cause, refusal, **stay | more))
+
+    def end_with_head(self, code: int | None) -> None:
+        """Ends the stay because the run has ended with `code`, or because a head has failed in this job."""
+        if code is None:
+            self._end("this job leaves, because the head has failed in it")
+        else:
+            self._end(f"the run has ended, with exit code {code}", run_code=code)
 
     def _on_task_error(self, error: BaseException) -> None:
         if not self._outcome.done():
@@ -142,6 +176,7 @@ class JobService:
                 "cpus_per_host": own.cpus_per_host,
                 "age": round(time.monotonic() - candidate.since, 1),
                 "ends": self._ending.ends,
+                "restarts": int(os.environ.get("SLURM_RESTART_COUNT") or 0),
             },
             "is_checked": self._is_checked,
             "steps": self._steps.results,
@@ -160,7 +195,8 @@ class JobService:
             if is_unanswered or not self._is_checked or self._ending.is_interrupted:
                 self._end(f"this job leaves: {leave['why']}", LeaveCause(leave["cause"]))
         is_waiting = self._is_checked and not self._has_joined
-        if is_waiting and time.monotonic() - self._began > IDLE_LIMIT:
+        limit = LAST_SAVE_TIMEOUT if self._is_shared else IDLE_LIMIT  # it would begin the next session
+        if is_waiting and time.monotonic() - self._began > limit:
             self._end("the run is ending, and has no use for this job", LeaveCause.UNUSED)
 
     # Orders
@@ -176,6 +212,7 @@ class JobService:
             if not self._has_joined:
                 self._say(f"this job has joined the run in {self._candidate.paths.root}")
             self._has_joined = True
+            self._has_trained |= orders.get("has_trained", False)
             self._steps.follow(orders["steps"])
         elif "terms" in orders and self._terms is not None and not self._terms.done():
             self._terms.set_result(orders["terms"])
@@ -186,7 +223,7 @@ class JobService:
             cause, why, has_trained = orders["departure"]
             self._end(why, LeaveCause(cause), may_rejoin=cause == LeaveCause.LOST, has_trained=has_trained)
         elif "run_code" in orders:
-            self._end(_describe_end(orders["run_code"]))
+            self.end_with_head(orders["run_code"])
         elif orders.get("is_other_session"):
             self._end("the run has continued in another job", may_rejoin=True)
 
@@ -217,8 +254,8 @@ class JobService:
             claim = await asyncio.to_thread(leases.newest_if_readable, self._candidate.paths.lease)
             is_stale = watch.unchanged(time.monotonic(), claim) > stale_after(self._candidate.spec.policy.head_timeout)
             if claim is not None and claim.ended is not None:
-                self._end(_describe_end(claim.ended))
-            elif is_stale and time.monotonic() - asked_at >= HEAD_JOB_POLL_INTERVAL:
+                self.end_with_head(claim.ended)
+            elif is_stale and not self._is_shared and time.monotonic() - asked_at >= HEAD_JOB_POLL_INTERVAL:
                 asked_at = time.monotonic()
                 await self._end_with_head_job()
             self._end_if_unreachable(is_stale)
@@ -250,7 +287,3 @@ class JobService:
         else:
             refusal = fit.no_route_to_head(self._candidate.paths)
             self._end(refusal.error, refusal=refusal)
-
-
-def _describe_end(code: int) -> str:
-    return f"the run has ended, with exit code {code}"

@@ -70,7 +70,9 @@ def join(request: JoinRequest) -> Outcome:
         if why_not := _wait_for_head(paths, deadline):
             print_status(why_not)
             return Outcome(why_not)
-        candidate = _prepare(paths, request, since)
+        fit.check_version(paths)
+        fit.check_kind_of_run(RunSpec.from_json(retry(read_json, paths.spec)))
+        candidate = prepare(paths, request, since)
         try:
             with guarding(candidate.own), copying_events(paths, candidate.own.id, print_status):
                 outcome = asyncio.run(_serve(candidate))
@@ -86,7 +88,7 @@ def join(request: JoinRequest) -> Outcome:
 
     # A time limit that is too short for a heal would be so again.
     was_of_use = outcome.cause is LeaveCause.TIME_LIMIT and outcome.has_trained
-    was_cut_short = was_of_use or outcome.cause is LeaveCause.PREEMPTED
+    was_cut_short = (was_of_use or outcome.cause is LeaveCause.PREEMPTED) and outcome.run_code is None
     wants_requeue = request.requeues and backend_of(candidate.spec.cluster).can_requeue
     print_status(outcome.why)
     if was_cut_short and wants_requeue:
@@ -125,12 +127,10 @@ def _wait_for_head(paths: RunPaths, deadline: float) -> str | None:
     return f"the run has not been running for {START_TIMEOUT:.0f} s, so this job ends"
 
 
-def _prepare(paths: RunPaths, request: JoinRequest, since: float) -> Candidate:
+def prepare(paths: RunPaths, request: JoinRequest, since: float) -> Candidate:
     """Describes this job, and sets up this process like a head, so that its job steps inherit what they need."""
-    fit.check_version(paths)
     head = retry(Session.read, paths)
     spec = RunSpec.from_json(retry(read_json, paths.spec))
-    fit.check_kind_of_run(spec)
     own = _own_session(paths, spec, request.nodes)
     problem = fit.check_job(spec, head, own, request.command)
     if "SLURM_JOB_ID" in os.environ:

@@ -91,6 +91,21 @@ class OrderedSteps:
             await asyncio.sleep(0.05)
 
 
+class InheritedSteps(OrderedSteps):
+    """The job steps of a process that has died with their srun clients. Their agents, or the job's end, end them."""
+
+    def _start(self, name: str, order: StepOrder) -> None:
+        self._steps[name] = _Step(None)
+
+    def _update(self, step: _Step, order: StepOrder) -> None:
+        if step.ended is None and (order["have_agents_exited"] or order["wish"] != "run"):
+            step.ended = Ended(None, "the job step has lost its srun")
+            self._on_change()
+
+    async def kill_all(self, timeout: float) -> None:
+        pass
+
+
 def _result(ended: Ended | None) -> StepResult | None:
     if ended is None:
         return None

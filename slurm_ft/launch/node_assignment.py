@@ -22,6 +22,8 @@ def assign_to_run(hosts: Sequence[str], spec: RunSpec) -> NodeAssignment:
     """Like `assign`, but a job that is too small for all replicas leaves the last ones without nodes."""
     fitting = spec.replicas_on(len(hosts))
     absent = spec.replicas - fitting
+    if not hosts:  # a shared run
+        return NodeAssignment(((),) * absent, ())
     spares = 0 if absent else spec.spares
     layout = assign(hosts, fitting, spec.replica.hosts, spares, spec.replica.ranks_per_host)
     return layout._replace(replicas=layout.replicas + ((),) * absent)

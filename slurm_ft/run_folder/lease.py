@@ -40,7 +40,8 @@ class Claim:
 
     `at` is the Unix time of the claim, and `up` the time at which its head was running, both by the claimant's clock.
     `before` is the previous head's node, and `silence` the seconds for which that head had not responded. `beat` counts
-    renewals. `ended` is the run's exit code once it has ended.
+    renewals. `ended` is the run's exit code once it has ended. `is_resigned` says that the head of a shared run has
+    left with its job, and that the run goes on.
     """
 
     epoch: int
@@ -54,6 +55,7 @@ class Claim:
     up: float = 0.0
     beat: int = 0
     ended: int | None = None
+    is_resigned: bool = False
 
     @property
     def is_pending(self) -> bool:
@@ -143,6 +145,13 @@ class Held(UsageError):
     """Another head holds the lease."""
 
 
+def held_by(claim: Claim) -> Held:
+    return Held(
+        f"the run is already supervised by process {claim.pid} on {claim.host} (job {claim.job_id})",
+        "inspect it with `slurm-ft status`, or end it with `slurm-ft stop`",
+    )
+
+
 class Deposed(Exception):
     """Another head has claimed a higher epoch."""
 
@@ -216,6 +225,10 @@ class Lease:
         """Records the run's exit code, so that no agent starts a failover. Raises OSError."""
         self._write(dataclasses.replace(self.claim, beat=self.claim.beat + 1, ended=code))
 
+    def resign(self) -> None:
+        """Offers the lease to the other jobs of a shared run. Raises OSError."""
+        self._write(dataclasses.replace(self.claim, beat=self.claim.beat + 1, is_resigned=True))
+
     def _write(self, claim: Claim) -> None:
         descriptor = open_for_writing(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -248,10 +261,7 @@ def acquire(
             beat = (current.epoch, current.beat)
             was_renewed = first_beat is not None and beat != first_beat
             if current.machine == machine() or was_renewed:
-                raise Held(
-                    f"the run is already supervised by process {current.pid} on {current.host} (job {current.job_id})",
-                    "inspect it with `slurm-ft status`, or end it with `slurm-ft stop`",
-                )
+                raise held_by(current)
             if first_beat is None:
                 first_beat = beat
                 waiting_since = clock()

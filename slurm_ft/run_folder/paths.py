@@ -14,6 +14,7 @@ controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own pr
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
 jobs/<x>.json               like session.json, for a joined job
+jobs/<task>.vain            how often in a row a job of a shared run has started without training
 replenish/<job>.log         the output of a job that --replenish has submitted
 keepers/<host>.json         the address of each node's keeper
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
@@ -129,6 +130,9 @@ class RunPaths:
 
     def joined_session(self, job: str) -> Path:
         return self.root / "jobs" / f"{job}.json"
+
+    def vain_stays(self, task: str) -> Path:
+        return self.root / "jobs" / f"{task}.vain"
 
     def spare_log(self, number: str) -> Path:
         return self.root / "spares" / f"{number}.log"

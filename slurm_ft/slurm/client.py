@@ -157,12 +157,19 @@ class SlurmClient:
     def my_jobs(self) -> list[JobView] | Unreachable:
         return self.reader.my_jobs()
 
-    def queue(self, job_ids: Collection[str]) -> dict[str, QueuedJob] | Unreachable:
+    def array_tasks(self, array: str) -> dict[str, QueuedJob] | Unreachable:
+        """Returns the tasks of a job array that have not ended, by IDs such as `100_1`."""
+        found = self.queue([array], "--array")
+        if isinstance(found, Unreachable):
+            return found
+        return {name: job for name, job in found.items() if name.startswith(f"{array}_") and not job.state.state.final}
+
+    def queue(self, job_ids: Collection[str], *options: str) -> dict[str, QueuedJob] | Unreachable:
         """Returns those of the jobs that Slurm still lists, with at most one query."""
         names = ",".join(filter(_JOB_ID.fullmatch, job_ids))
         if not names:
             return {}
-        selection = (f"--jobs={names}", "--states=all", f"--Format={rows.QUEUE_FORMAT}")
+        selection = (f"--jobs={names}", "--states=all", f"--Format={rows.QUEUE_FORMAT}", *options)
         result = self._commands.execute("squeue", "--noheader", *selection, extra=rows.TIME_FORMAT)
         if isinstance(result, Unreachable):
             return result

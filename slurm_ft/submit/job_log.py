@@ -58,11 +58,13 @@ class LogSettings:
 
 
 @contextlib.contextmanager
-def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, output: Output = "") -> Iterator[None]:
+def stream_to_job_log(
+    paths: RunPaths, rank: str = "", verbose: bool = False, output: Output = "", has_session: bool = False
+) -> Iterator[None]:
     """Writes the run's new events to stderr, and the ranks' new output to stdout, while the context is active.
 
     `rank` selects other ranks, as in `slurm-ft logs`; an invalid selector raises UsageError. Unless the command has a
-    launcher, their output goes to stderr.
+    launcher, their output goes to stderr. `has_session` says that the head's session is in the run folder already.
     """
     has_launcher = output in ("plain", "labeled")
     if has_launcher:
@@ -84,7 +86,7 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, ou
     )
     position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else OutputPosition()
     # Use separate descriptors, so that a thread stuck in a write does not hold the lock of sys.stderr.
-    with _JobLog(paths, settings, position, os.dup(ranks), os.dup(events), is_failover=False).streaming():
+    with _JobLog(paths, settings, position, os.dup(ranks), os.dup(events), is_failover=has_session).streaming():
         yield
 
 

@@ -17,6 +17,7 @@ class JobOffer(TypedDict):
     cpus_per_host: int
     age: float  # seconds for which it has held its nodes for this run
     ends: float | None  # the Unix time of its time limit
+    restarts: int
 
 
 class StepResult(TypedDict):
@@ -91,12 +92,13 @@ class StepOrder(TypedDict):
 
 
 class JobOrders(TypedDict):
-    """The reply to a `JobReport`. It has one of the optional fields, or none while the terms are being gathered."""
+    """The reply to a `JobReport`. It has one kind of answer, or none while the terms are being gathered."""
 
     type: Literal["job_orders"]
     epoch: NotRequired[int]
     terms: NotRequired[JobTerms]  # it has not joined yet
     steps: NotRequired[dict[str, StepOrder]]  # it has joined. Job steps that are not listed must be killed
+    has_trained: NotRequired[bool]  # comes with `steps`
     refusal: NotRequired[tuple[str, str]]  # an error and a hint
     departure: NotRequired[tuple[str, str, bool]]  # it has left: the LeaveCause, the message, and `has_trained`
     is_other_session: NotRequired[bool]

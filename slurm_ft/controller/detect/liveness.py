@@ -101,7 +101,8 @@ class LivenessMonitor:
         return self._half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW)
 
     def _half_are_responsive(self, now: float, within: float) -> bool:
-        return self._agents.half_are_responsive(now, within, self.head_host, self._supervisor.state.host_jobs)
+        state = self._supervisor.state
+        return self._agents.half_are_responsive(now, within, self.head_host, () if state.array else state.host_jobs)
 
     def check(self, now: float) -> None:
         """Gives up the agents that have been silent for too long, and probes the nodes of other silent ones."""

@@ -107,7 +107,7 @@ def _exit_when_outdated(
         threading.Event().wait(POLL_INTERVAL)
         with contextlib.suppress(OSError):  # the run folder is unavailable
             read_log()
-            too_long = provisional and estimate.is_too_long(join_timeout)
+            too_long = (provisional or estimate.follows_members) and estimate.is_too_long(join_timeout)
             if too_long or estimate.is_too_short(join_timeout) or (estimate.lowered, estimate.regroups) != requests:
                 if linked_files.read(address_file).strip() == address:
                     linked_files.write(address_file, "")
@@ -115,7 +115,7 @@ def _exit_when_outdated(
     if (estimate.lowered, estimate.regroups) == requests:
         why = f"its join timeout of {join_timeout:.0f} s is too {'long' if too_long else 'short'}"
         print(f"slurm-ft: restarting the Lighthouse: {why}", flush=True)
-    os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), signal.SIGINT)
 
 
 def _serve(torchft: ModuleType, options: argparse.Namespace, port: int, join_timeout: float) -> Any:
@@ -138,6 +138,7 @@ def _parser() -> argparse.ArgumentParser:
         parser.add_argument(f"--{name}", type=int, required=True)
     parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="join timeout during a slow start")
     parser.add_argument("--between", action="store_true", help="each sync step covers several training steps")
+    parser.add_argument("--outlast-sigterm", action="store_true", help="serve other jobs while Slurm ends this one")
     return parser
 
 
@@ -182,7 +183,7 @@ def main() -> None:
     linked_files.write(options.address_file, f"{address}\n")
     args = read_log, estimate, join_timeout, options.address_file, address
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
-    signal.sigwait({signal.SIGTERM, signal.SIGINT})
+    signal.sigwait({signal.SIGINT} if options.outlast_sigterm else {signal.SIGTERM, signal.SIGINT})
     server.shutdown()
 
 

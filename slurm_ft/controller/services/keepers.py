@@ -45,6 +45,8 @@ class Keepers:
         self.copies = spec.replica.copies if is_configured else min(spec.replica.on_demand_copies, spec.hosts)
         if not backend_of(spec.cluster).can_overlap_steps:  # the agents start the keepers, which make no copies
             self.copies = 1
+        if spec.policy.is_shared:  # joined jobs have none
+            self.copies = 0
         self._launcher = launcher
         self._running: dict[int, Mapping[str, Any]] = {}  # an earlier controller's KEEPER events, by PID
         self._handles: list[StepHandle] = []

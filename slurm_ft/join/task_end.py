@@ -1,0 +1,138 @@
+"""Ends one job of a shared run: requeues it, or ends the whole job array with the run.
+
+Slurm never satisfies `afterok` on an array of which a task has been cancelled. So the job that ends the run makes the
+dependent jobs wait for itself alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import time
+from functools import partial
+
+from slurm_ft.core.job_state import LeaveCause
+from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, EXIT_USAGE, STOP_CODES, SlurmFTError
+from slurm_ft.head import dependents
+from slurm_ft.head.head import print_status
+from slurm_ft.head.requeue import FINISHED, RequeueFailed, RetryBudget, requeue_job
+from slurm_ft.head.session_ending import summarize_last_session
+from slurm_ft.join.seat import Claimant
+from slurm_ft.join.service import Outcome
+from slurm_ft.observe.summary import exit_summary
+from slurm_ft.run_folder import event_log, linked_files
+from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
+from slurm_ft.submit.batch_step import cancel_job_if_stopped
+from slurm_ft.submit.takeover import release_dependents
+from slurm_ft.util.files import read_number
+from slurm_ft.util.storage import retry
+
+EXIT_CANCELLED = 128 + signal.SIGTERM
+CANCEL_WAIT = 10.0
+"""Seconds for which a job waits to be cancelled by the one that has ended the run."""
+MIN_VAIN_STAYS = 3
+
+
+def is_final(code: int) -> bool:
+    """Returns whether a session's exit code ends all jobs. After any other, the next job tries again, as in a chain."""
+    return code in FINISHED or code in STOP_CODES or code == EXIT_USAGE
+
+
+def follow_end(code: int) -> int:
+    """Ends a job after another has ended the run with `code`. Returns an exit code that stops the job's script."""
+    print_status(f"another job has ended the run, with exit code {code}")
+    time.sleep(CANCEL_WAIT)
+    cancel_job_if_stopped(EXIT_CANCELLED, os.environ)
+    return code or EXIT_CANCELLED
+
+
+def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool = True) -> int:
+    """Ends the job whose head has ended the session with `code`. Returns the job's exit code."""
+    if is_final(code):
+        if code == EXIT_DONE:
+            dependents.redirect([claimant.array], claimant.location.job_id, SlurmClient())
+        if code == EXIT_DONE and not has_script:
+            release_dependents(claimant.location.job_id, print_status)
+        _cancel_other_tasks(claimant)
+    for line in exit_summary(claimant.paths, code):
+        print(line, file=sys.stderr)
+    if code == EXIT_TRY_AGAIN:
+        return after_stay(claimant, outcome)
+    cancel_job_if_stopped(code, os.environ)
+    return code
+
+
+def _cancel_other_tasks(claimant: Claimant) -> None:
+    client = SlurmClient()
+    retries = RetryBudget()
+    tasks = retries.call(partial(client.array_tasks, claimant.array))
+    if isinstance(tasks, Unreachable):
+        print_status(f"the run's other jobs cannot be cancelled, and will end as soon as they start: {tasks.reason}")
+        return
+    others = [task for task in tasks.values() if task.job_id != claimant.location.job_id]
+    for task in sorted(others, key=lambda task: not task.state.state.pending):  # or they take the others' nodes
+        with contextlib.suppress(SlurmFTError):
+            retries.call(partial(client.cancel, task.job_id))
+
+
+def after_stay(claimant: Claimant, outcome: Outcome) -> int:
+    """Requeues a job that has left a run which goes on, unless that is of no use. Returns the job's exit code."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue sends it, also to Slurm's commands
+    if outcome.refusal is not None:
+        print_status(f"hint: {outcome.refusal.hint}")
+    if outcome.cause is LeaveCause.REQUESTED:
+        cancel_job_if_stopped(EXIT_CANCELLED, os.environ)
+        return EXIT_CANCELLED
+    try:
+        why_not = _why_not_requeue(claimant, outcome) or _requeue(claimant, outcome)
+    except (OSError, RequeueFailed, SlurmFTError) as error:
+        why_not = str(error)
+    print_status(f"this job is not requeued: {why_not}" if why_not else "this job is requeued, and will train again")
+    return EXIT_TRY_AGAIN
+
+
+def _why_not_requeue(claimant: Claimant, outcome: Outcome) -> str | None:
+    policy = claimant.spec.policy
+    restarts = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    if not policy.requeue:
+        return "the run has --no-requeue"
+    if 0 <= policy.max_requeues <= restarts:
+        return f"it has reached its limit, --max-requeues={policy.max_requeues}"
+    if outcome.cause is LeaveCause.PREEMPTED:  # that is not the run's fault, however early it comes
+        return None
+    # Jobs that are given the same node get into the run one at a time.
+    limit = max(MIN_VAIN_STAYS, policy.jobs)
+    if _count_vain_stays(claimant, outcome) >= limit:
+        return f"it has started {limit} times in a row without training"
+    if outcome.run_code is not None:
+        ending = retry(lambda: summarize_last_session(event_log.read(claimant.paths.events), outcome.run_code or 0))
+        return ending.futility
+    return None
+
+
+def _count_vain_stays(claimant: Claimant, outcome: Outcome) -> int:
+    """Returns how many of this job's last stays, including this one, have ended without a commit."""
+    file = claimant.paths.vain_stays(claimant.location.job_id)
+    count = 0 if outcome.has_trained else int(read_number(file) or 0) + 1
+    with contextlib.suppress(OSError):  # a full disk must not cost the run its jobs
+        linked_files.write(file, str(count))
+    return count
+
+
+def _requeue(claimant: Claimant, outcome: Outcome) -> str | None:
+    """Returns why Slurm does not requeue this job, or None if it does. Raises RequeueFailed."""
+    client = SlurmClient()
+    task = claimant.location.job_id
+    size = len(claimant.location.hosts)
+    view = client.job(task)
+    if isinstance(view, JobView) and view.state.is_ending:
+        is_requeued = view.restarts > int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+        return None if is_requeued else "Slurm has ended it"
+    if isinstance(view, JobView) and not view.requeue:
+        return "Slurm does not allow it for this job (submit with --requeue)"
+    has_shrunk = isinstance(view, JobView) and view.nodes < size
+    unfit = claimant.location.hosts if outcome.refusal is not None else ()
+    requeue_job(claimant.paths, client, task, size, has_shrunk, unfit)
+    return None

@@ -31,6 +31,8 @@ ZYGOTE = "SLURM_FT_ZYGOTE"
 PORT_TAKEN = "SLURM_FT_PORT_TAKEN"
 LAYOUT_CHECK = "SLURM_FT_LAYOUT_CHECK"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
+JOBS = "SLURM_FT_JOBS"
+CONSTANT_BATCH = "SLURM_FT_CONSTANT_BATCH"
 MAJORITY = "SLURM_FT_MAJORITY"
 KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
@@ -170,6 +172,8 @@ VARIABLES = (
     Variable(MESH_ID, "launcher", "tells the training meshes of a job apart"),
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
+    Variable(JOBS, "submit", "the run's `--jobs`, if several jobs share it"),
+    Variable(CONSTANT_BATCH, "submit", "1 in a run with `--jobs`, unless it has `--varying-batch`"),
     Variable(PRESET, "agent", "the run's preset, with the options that apply to it (JSON), or empty"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
     Variable(JIT_DIR, "agent", "the run's directory for just-in-time checkpoints; see `--jit-dir`"),

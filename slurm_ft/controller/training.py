@@ -51,7 +51,7 @@ class TrainingTracker:
         self._restored: dict[int, int] = {}  # the last attempt of each replica that has named the source of its state
 
     def observe(self, event: Event) -> None:
-        if event.kind is Kind.NOTE:
+        if event.kind in (Kind.NOTE, Kind.DATA_MODE):
             self.progress.replay(event)
 
     def uses_torchft(self, replica: int) -> bool:

@@ -64,13 +64,18 @@ class HangTimers:
     def set_waiting_ranks(self, replica: int, node: int, ranks: int) -> None:
         self.waiting_ranks.setdefault(replica, {})[node] = ranks
 
-    def restore_step_time(self, replica: int, seconds: float) -> None:
+    def set_sharers(self, sharers: int) -> None:
+        """Records how many replicas now divide a constant global batch."""
+        for times in self.step_times.values():
+            times.sharers = sharers
+
+    def restore_step_time(self, replica: int, seconds: float, sharers: int) -> None:
         """Takes `seconds` as the usual time between the replica's reports, unless that has been measured."""
         if not seconds or replica not in self._reporting:
             return
         times = self.step_times[replica]
         if not times.usual:
-            times.steps.extend([seconds] * 3)  # outweighs the first, partial interval
+            times.add([seconds] * 3, sharers)  # outweighs the first, partial interval
 
     def advance(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """Records that the replica has moved. Its first move starts its timer."""

@@ -33,9 +33,12 @@ from slurm_ft.core.shared_pauses import SharedPauses
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.timeouts import GRACE_FACTOR, startup_limit
 from slurm_ft.core.training_hangs import TrainingWatch, hang_timeout
+from slurm_ft.util.statistics import median
 
 FINISHING_HINT = f'; if the script has more to do after its training, call report_phase("{AFTER_TRAINING}") first'
 
+JOIN_STEPS = 3
+"""A joining replica may be silent for so many steps of its peers, which compute the step that heals it."""
 LAST_CALL = 1 / 3
 """With this share of `save_within` left, a stop is out of time: it would have been extended at one half."""
 
@@ -111,9 +114,17 @@ class HangDetector:
         """Records an optimizer step, which may stand in for the reports of a program that makes none."""
         self._timers.optimizer_stepped(replica, now, may_count_as_move=self._restarts_unreported)
 
-    def restore_step_time(self, replica: int, seconds: float) -> None:
-        """Uses an agent's median time between progress reports if this controller has not measured any."""
-        self._timers.restore_step_time(replica, seconds)
+    def restore_step_time(self, replica: int, seconds: float, sharers: int = 0) -> None:
+        """Uses an agent's median time between progress reports if this controller has not measured any.
+
+        Up to `sharers` replicas may have divided those steps.
+        """
+        self._timers.restore_step_time(replica, seconds, sharers)
+
+    def step_seconds(self, replica: int) -> float:
+        """Returns the time to expect for the replica's next step, or 0 if it is unknown."""
+        times = self._timers.step_times.get(replica)
+        return median(times.usual) if times and times.usual else 0.0
 
     def waits(self, replica: int, index: int, ranks: int) -> None:
         """Records how many ranks on one node of the replica are waiting for a quorum."""
@@ -151,6 +162,7 @@ class HangDetector:
 
         `now` is monotonic time, and `wall` is the time on the event log's clock.
         """
+        self._timers.set_sharers(progress.batch_sharers(state))
         if self._hang_after <= 0:
             return
         idle = [replica for replica in state.replicas if progress.is_outside_training(replica)]
@@ -286,7 +298,11 @@ class _StartupHangs:
         active_at = timers.waited_at.get(replica.id, -math.inf)
         if times := timers.step_times.get(replica.id):
             active_at = max(active_at, times.moved_at)
-        return min(wall - replica.since, now - active_at) <= GRACE_FACTOR * timers.hang_after
+        silent = min(wall - replica.since, now - active_at)
+        if silent <= GRACE_FACTOR * timers.hang_after:
+            return True
+        peer_steps = [seconds for peer in timers.step_times.values() for seconds in peer.usual]
+        return bool(peer_steps) and silent <= JOIN_STEPS * median(peer_steps)
 
 
 class StartupActivity:

@@ -94,6 +94,8 @@ class ReplicaProgress:
     """How many times a count in `optimizer_steps` has increased."""
     idle_nodes: set[int] = field(default_factory=set)
     """The nodes whose ranks have succeeded, or are workers of a mesh outside of `as_rank`. From heartbeats too."""
+    report_seconds: float = 0.0
+    """The usual time between its reports, from heartbeats. An agent has measured it under earlier controllers too."""
     has_woken: bool = False
     """Whether it has come back in this job after it was left out of a quorum, and so may pause on purpose."""
 
@@ -139,6 +141,8 @@ class RunProgress:
     """The versions of the training libraries in the rank that has last created a Manager."""
     uses_gloo: bool | None = None
     """Whether that Manager connects the replicas with gloo."""
+    has_constant_batch: bool = False
+    """Whether the replicas that train take over the batches of the absent ones."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -170,6 +174,8 @@ class RunProgress:
                 self.commit(event.replica, data, occurred_at(event))
             case Kind.QUORUM:
                 entry.quorum_id = get_int(data, "quorum_id")
+            case Kind.DATA_MODE:
+                self.has_constant_batch = data.get("exact") is True
             case Kind.MEMBER if data.get("attempt") == entry.attempt:
                 self.joined(event.replica, data)
             case Kind.SURVIVORS_TOLD if not data.get("may_return"):
@@ -210,6 +216,13 @@ class RunProgress:
             entry.optimizer_moves += 1
         entry.optimizer_steps[index] = count
         return highest
+
+    def batch_sharers(self, state: RunState) -> int:
+        """Returns how many replicas now divide a constant global batch, or 0 without one."""
+        if not self.has_constant_batch:
+            return 0
+        left_out = self.stalled_with(notes.Topic.LEFT_OUT)
+        return sum(replica.is_donor and replica.id not in left_out for replica in state.replicas)
 
     def is_left_out(self, replica: Replica) -> bool:
         return replica.id in self.stalled_with(notes.Topic.LEFT_OUT) and replica.state is State.TRAINING

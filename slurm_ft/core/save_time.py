@@ -8,13 +8,14 @@ Unless `--save-within` fixes the time, a request is extended:
 - while a checkpoint is being written, or the steps pause after `--save-signal`, for up to the `save` timeout or three
   times the duration of recent checkpoints.
 
-A checkpoint that completes after the deadline still counts.
+A checkpoint that completes after the deadline still counts. With a constant global batch, the step time follows the
+number of replicas (step_times.py).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from slurm_ft.core.progress import ReplicaProgress
 from slurm_ft.core.saves import PendingSave
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
-from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.step_times import StepTimes, stretch
 from slurm_ft.core.timeouts import hang_timeout_or_default
 from slurm_ft.util.statistics import median_low
 
@@ -52,23 +53,27 @@ class _Changes:
         self.times: dict[int, StepTimes] = {}
         self._last: dict[int, tuple[int, int]] = {}
 
-    def sample(self, replica: int, attempt: int, count: int, now: float) -> None:
+    def sample(self, replica: int, attempt: int, count: int, sharers: int, now: float) -> None:
         last = self._last.get(replica)
         if not count or last == (attempt, count):
             return
         self._last[replica] = attempt, count
         if last and last[0] == attempt:
+            self.times[replica].sharers = sharers
             self.times[replica].moved(now)
         else:
             self.times[replica] = StepTimes(now)
 
     @property
-    def seconds(self) -> float:
-        """The usual time between changes in the slowest replica, or 0.
+    def is_reliable(self) -> bool:
+        return any(len(times.steps) >= MIN_SAMPLES for times in self.times.values())
+
+    def seconds(self, sharers: int) -> float:
+        """Returns the usual time between changes in the slowest replica if so many share each step, or 0.
 
         A replica's first intervals may include startup and compilation, so they count only while no replica has more.
         """
-        samples = [times.steps for times in self.times.values() if times.steps]
+        samples = [times.expected(sharers) for times in self.times.values() if times.steps]
         reliable = [steps for steps in samples if len(steps) >= MIN_SAMPLES]
         return max(map(median_low, reliable or samples), default=0.0)
 
@@ -76,10 +81,13 @@ class _Changes:
 class SaveTime:
     """Estimates the time that a checkpoint takes from the run's steps and earlier writes. Times are Unix times.
 
-    `syncs_early` means that the program saves without waiting for its next sync step.
+    `syncs_early` means that the program saves without waiting for its next sync step. `sharers` returns how many
+    replicas now divide a constant global batch, or 0 without one.
     """
 
-    def __init__(self, policy: Policy, index: Index, syncs_early: bool) -> None:
+    def __init__(self, policy: Policy, index: Index, syncs_early: bool, sharers: Callable[[], int] = int) -> None:
+        self._sharers = sharers
+        self._reported_seconds = 0.0  # the agents' step time
         self._policy = policy
         self._index = index
         self._syncs_early = syncs_early
@@ -89,18 +97,35 @@ class SaveTime:
 
     def sample(self, replicas: Iterable[tuple[int, ReplicaProgress]], now: float) -> None:
         """Measures step times. Call it about once per heartbeat interval."""
+        sharers = self._sharers()
+        self._reported_seconds = 0.0
         for number, progress in replicas:
             votes = progress.votes.get(progress.attempt, 0)
             steps = progress.step or max(progress.optimizer_steps.values(), default=0) or votes
-            self._steps.sample(number, progress.attempt, steps, now)
-            self._syncs.sample(number, progress.attempt, votes, now)
+            self._steps.sample(number, progress.attempt, steps, sharers, now)
+            self._syncs.sample(number, progress.attempt, votes, sharers, now)
             self._steps_left[number] = progress.step_facts.get("total_steps", math.inf) - steps
+            self._reported_seconds = max(self._reported_seconds, progress.report_seconds)
+
+    def _step_seconds(self, sharers: int) -> float:
+        """Returns the usual time of a training step that so many replicas share, or 0 if it is unknown."""
+        measured = self._steps.seconds(sharers)
+        if not sharers or self.is_reliable:
+            return measured
+        # The controller changes when a job leaves, and needs many of the long steps that follow to time them.
+        return max(measured, self._reported_seconds * stretch(self._sharers(), sharers))
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether this controller has timed enough steps."""
+        return self._steps.is_reliable
 
     @property
     def remaining_seconds(self) -> float:
         """The time until the training's last step, or infinity if that is unknown."""
         steps = max(self._steps_left.values(), default=math.inf)
-        return max(0, steps) * self._steps.seconds if self._steps.seconds else math.inf
+        step_seconds = self._step_seconds(self._sharers())
+        return max(0, steps) * step_seconds if step_seconds else math.inf
 
     @property
     def write_seconds(self) -> float:
@@ -119,8 +144,16 @@ class SaveTime:
     @property
     def seconds(self) -> float:
         """The time to allow from a request to its complete checkpoint."""
-        until_sync = 0.0 if self._syncs_early else self._syncs.seconds
-        return max(self._policy.save_within, until_sync + STEPS * self._steps.seconds + WRITES * self.write_seconds)
+        return self._seconds(self._sharers())
+
+    def seconds_with(self, replicas: int) -> float:
+        """Returns what `seconds` would be if no more than so many replicas were left."""
+        return self._seconds(min(replicas, self._sharers()))
+
+    def _seconds(self, sharers: int) -> float:
+        until_sync = 0.0 if self._syncs_early else self._syncs.seconds(sharers)
+        until_write = until_sync + STEPS * self._step_seconds(sharers)
+        return max(self._policy.save_within, until_write + WRITES * self.write_seconds)
 
     def is_whole(self, request: str) -> bool:
         """Returns whether one of our writers has completed it. A script's own code may need a particular replica."""
@@ -153,7 +186,7 @@ class SaveTime:
     def _limits(self, state: RunState) -> _Limits:
         policy = self._policy
         hang_after = hang_timeout_or_default(policy)
-        step = self._steps.seconds
+        step = self._step_seconds(self._sharers())
         stall = max(policy.save_within, STEPS * step)
         if state.uses_torchft or not step:  # a sync step may be waiting for a transfer or a hung peer
             stall += hang_after

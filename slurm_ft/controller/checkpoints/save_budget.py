@@ -54,14 +54,21 @@ class SaveBudget:
     state_bytes: float = 0.0
     sharded_save_bytes: float = 0.0
     """The size of a checkpoint of which each node of one replica writes its share."""
+    earlier_seconds: float = 0.0
+    """What the previous controller of a shared run has published. It has seen more steps than a new one."""
 
     def store_seconds(self) -> float:
         """Returns how long the keepers may need to store the state. Each node writes its share."""
         return self.state_bytes / self.spec.replica.hosts / WRITE_RATE
 
     def needed_seconds(self) -> float:
-        """Returns how long before the time limit the run must begin to stop."""
-        return self.estimate.seconds + self._first_write_seconds() + self.store_seconds()
+        """Returns how long before the time limit the run must begin to stop.
+
+        The other jobs of a shared run may have left by then, so that the replicas of one compute the whole batch.
+        """
+        replicas_of_job = max(self.spec.replicas // self.spec.policy.jobs, 1)
+        seconds = self.estimate.seconds_with(replicas_of_job) + self._first_write_seconds() + self.store_seconds()
+        return seconds if self.estimate.is_reliable else max(seconds, self.earlier_seconds)
 
     def _guessed_write_seconds(self) -> float:
         """Unless a checkpoint is known to be sharded, assumes the slowest kind: one that rank 0 writes alone."""
@@ -94,6 +101,9 @@ class SaveBudget:
         """Publishes the estimate, and reads the head's deadline when that matters."""
         published = 0.0
         size_files = paths.state_bytes, paths.sharded_save_bytes
+        if self.spec.policy.is_shared:
+            with contextlib.suppress(OSError):
+                self.earlier_seconds = await files.do(partial(read_number, paths.save_seconds)) or 0.0
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
                 state_bytes, save_bytes = await files.do(lambda: [read_number(file) for file in size_files])

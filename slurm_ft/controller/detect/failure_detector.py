@@ -108,11 +108,18 @@ class FailureDetector:
         if replica.state is State.RUNNING:
             self._on_startup(replica, agent.index, message.get("startup"))
         elif replica.state is State.TRAINING:
-            self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
+            self._on_report_seconds(replica, message.get("report_seconds", 0.0))
             if progress.optimizer_stepped(replica.id, agent.index, message.get("optimizer_steps", 0)):
                 self._hangs.optimizer_stepped(replica.id, now)
         if self._training.uses_torchft(replica.id):
             self.waits.on_heartbeat(replica, agent.index, message, now)
+
+    def _on_report_seconds(self, replica: Replica, seconds: float) -> None:
+        """Passes on an agent's step time. It may be from before the departure that has brought this controller."""
+        progress = self._training.progress
+        progress.of(replica.id).report_seconds = seconds
+        sharers = len(self._supervisor.state.replicas) if progress.has_constant_batch else 0
+        self._hangs.restore_step_time(replica.id, seconds, sharers)
 
     def _on_startup(self, replica: Replica, index: int, startup: protocol.Startup | None) -> None:
         """Records for how long a starting node has been idle, and reports a slow start once per attempt."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -11,6 +10,7 @@ from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.spec import Lighthouse
+from slurm_ft.core.step_times import StepTimes
 from slurm_ft.node.rank_command import expand_titan
 from slurm_ft.util.statistics import median_low
 
@@ -22,15 +22,16 @@ DEFAULT_TIMEOUT = 60.0
 """torchft's default join timeout in seconds."""
 LEVELS = (Lighthouse.join_timeout_ms / 1000, DEFAULT_TIMEOUT, 240.0)
 """The timeouts between the minimum and the maximum. Each change restarts the Lighthouse, so they are far apart."""
-MAX_SAMPLES = 32
 MIN_SAMPLES = 5
-"""How many sync intervals are kept, and how many make an estimate reliable. The first may include compilation."""
+"""How many sync intervals make an estimate reliable. The first may include compilation."""
 SLOW_START = 10.0
 """Without a reliable estimate, an interval of this many seconds raises the timeout to its maximum."""
 RAISE_FACTOR = 2.0
 LOWER_FACTOR = 4.0
 """The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
 JOB_BOUNDARIES = (Kind.RUN_STARTED, Kind.RUN_ENDED)
+DEPARTURES = (Kind.RANKS_STARTED, Kind.RANK_FAILED, Kind.SURVIVORS_TOLD, Kind.STEP_ENDING, Kind.STEP_EXITED)
+"""After these events, a replica computes nothing for its peers until its next commit."""
 
 
 def uses_sync_intervals(command: Sequence[str]) -> bool:
@@ -47,12 +48,14 @@ class _Job:
         newest: Its newest commit.
         joined_at: When each replica first created its Manager.
         training_since: When each replica's attempt last voted.
+        members: The replicas that have committed, and have not departed since.
         first_commit_seconds: The time until its first commit. A restarted Lighthouse must see why it was restarted.
     """
 
     newest: Commits | None = None
     joined_at: dict[int, float] = field(default_factory=dict)
     training_since: dict[int, float] = field(default_factory=dict)
+    members: set[int] = field(default_factory=set)
     first_commit_seconds: float = 0.0
 
 
@@ -61,14 +64,16 @@ class _SyncPace:
 
     Attributes:
         trains_between: Whether a sync step covers several training steps.
+        has_constant_batch: Whether a step takes longer when fewer replicas share it.
         now: The time up to which the log has been read.
     """
 
     def __init__(self, trains_between: bool) -> None:
         self.trains_between = trains_between
+        self.has_constant_batch = False
         self.now = 0.0
         self._job = _Job()
-        self._samples: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self._times = StepTimes(0.0)
         self._longest_training = 0.0  # of any replica since its last sync step
 
     def observe(self, event: Event) -> None:
@@ -83,10 +88,14 @@ class _SyncPace:
 
     def _observe_replica(self, replica: int, event: Event) -> None:
         job = self._job
+        if event.kind in DEPARTURES:
+            job.members.discard(replica)
         if event.kind is Kind.RANKS_STARTED:
             job.training_since.pop(replica, None)
         elif event.kind is Kind.MEMBER:
             job.joined_at.setdefault(replica, event.t)
+        elif event.kind is Kind.DATA_MODE:
+            self.has_constant_batch = event.data.get("exact") is True
         elif event.kind is Kind.COMMIT:
             self._on_votes([replica], from_event(event))
         elif event.kind is Kind.PROGRESS and replica in job.training_since:
@@ -98,6 +107,8 @@ class _SyncPace:
         job = self._job
         job.training_since.update(dict.fromkeys(replicas, commits.ended))
         self._longest_training = 0.0
+        if commits.committed:
+            job.members.update(replicas)
         before = job.newest
         is_known = before is not None and commits.quorum_id == before.quorum_id and commits.last <= before.last
         if is_known or not commits.committed:
@@ -107,14 +118,19 @@ class _SyncPace:
             if len(job.joined_at) > 1:
                 job.first_commit_seconds = commits.began - max(job.joined_at.values())
         elif commits.first == before.last + 1:
-            self._samples.append(max(0.0, commits.began - before.ended))
-        self._samples.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
+            self._times.add([max(0.0, commits.began - before.ended)], len(job.members))
+        self._times.add([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES), len(job.members))
         if self.is_reliable and commits.lost > 1:
             self.trains_between = True
 
     @property
+    def _samples(self) -> list[float]:
+        """The recent intervals, as they would be with the replicas that train now."""
+        return self._times.expected(len(self._job.members) if self.has_constant_batch else 0)
+
+    @property
     def is_reliable(self) -> bool:
-        return len(self._samples) >= MIN_SAMPLES
+        return len(self._times.steps) >= MIN_SAMPLES
 
     @property
     def median(self) -> float:
@@ -173,6 +189,11 @@ class JoinTimeout:
         return not self._pace.is_reliable and self._pace.interval > slow
 
     @property
+    def follows_members(self) -> bool:
+        """Whether the timeout grows when replicas leave, and so may be too long when they have returned."""
+        return self._pace.has_constant_batch
+
+    @property
     def _required(self) -> float:
         if self.provisional:
             return max(self.maximum, INTERVAL_FACTOR * self._pace.interval)
@@ -196,5 +217,5 @@ class JoinTimeout:
         return self._required > RAISE_FACTOR * seconds
 
     def is_too_long(self, seconds: float) -> bool:
-        """Returns whether a provisional timeout of `seconds` has turned out to be far longer than required."""
+        """Returns whether a timeout of `seconds` has turned out to be far longer than required."""
         return self._pace.is_reliable and seconds > LOWER_FACTOR * self.seconds

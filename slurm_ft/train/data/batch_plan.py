@@ -92,6 +92,10 @@ class BatchPlan:
         """Returns the micro-batches that this replica computes if the quorum stays the same."""
         return range(self._member, self.count(), self._members)
 
+    def even_count(self) -> int:
+        """Returns how many micro-batches even the least busy member of the quorum computes."""
+        return self.count() // self._members
+
     def accumulates(self) -> bool:
         """Returns whether a replica computes several micro-batches per step even if none is absent."""
         return self.count() > self._replicas

@@ -15,12 +15,14 @@ from slurm_ft.train.data.batch_plan import BatchPlan, is_positive_int
 from slurm_ft.train.data.global_step import Examples, GlobalStep
 from slurm_ft.train.data.micro_batches import MicroBatches, Order
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.shared_runs import warn_of_idle_jobs
 from slurm_ft.train.state import datasets
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 
 RESERVED_OPTIONS = frozenset({"sampler", "batch_sampler", "drop_last", "in_order", "generator"})
+MORE_MICRO_BATCHES = "set the GlobalBatchLoader's global_batch_size, and lower its batch_size"
 
 
 def _check_dataset(data: Any, batch_size: int) -> None:
@@ -133,6 +135,8 @@ class GlobalBatchLoader:
         sync.announce(global_batch=True)
         sync.current_step()  # applies a peer's small state before the first pass
         self._check_shown_size()
+        if not self._has_run_a_pass:  # only a resume or a peer shows the default size
+            warn_of_idle_jobs(self._plan.count(), MORE_MICRO_BATCHES)
         step = GlobalStep(sync, self._plan, self._examples, self._held)
         step.begin()
         self.trained = []

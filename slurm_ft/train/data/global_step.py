@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import sys
 from collections.abc import Generator, Iterator, Sequence
@@ -112,23 +113,33 @@ class GlobalStep:
 
     def compute(self, numbers: Sequence[int]) -> Iterator[Any]:
         """Yields these micro-batches to the script, which runs a forward and backward pass for each."""
+        # A larger share must not make this replica look like a straggler. The first passes are left out, because
+        # the last one ends the measurement with its all-reduces.
+        surplus = len(numbers) - self._plan.even_count()
+        for done in range(len(numbers)):
+            is_surplus = done < surplus
+            with self._sync.manager.waiting() if is_surplus else contextlib.nullcontext():
+                yield from self._compute_first(numbers[done:])
+
+    def _compute_first(self, numbers: Sequence[int]) -> Iterator[Any]:
+        """Yields the first of the micro-batches that this replica has yet to compute."""
         sync = self._sync
         buffers = self._buffers
-        for done, number in enumerate(numbers):
-            batch = self._examples.batches.load(self._plan.forecast(numbers[done:]))
-            is_last = number == numbers[-1]
-            position = self._plan.start() + self._plan.offset(number)
-            seed_all(self._examples.seed, "compute", position, device=sync.state.device())
-            # The copy is too expensive for every step of a script that accumulates, unless that has a graph.
-            if len(self._held) == 1 and (not self._plan.accumulates() or has_captured_cuda_graph()):
-                copy_gradients(sync.state.optimized())
-            sync.expect_backward(is_last)
-            with sync.skipped_syncs.micro_batch(is_last):
-                yield batch
-            self._held.add(number)
-            if number == 0:  # see StepBuffers
-                buffers.after = buffers.copy()
-            buffers.assign(buffers.before)
+        number = numbers[0]
+        batch = self._examples.batches.load(self._plan.forecast(numbers))
+        is_last = len(numbers) == 1
+        position = self._plan.start() + self._plan.offset(number)
+        seed_all(self._examples.seed, "compute", position, device=sync.state.device())
+        # The copy is too expensive for every step of a script that accumulates, unless that has a graph.
+        if len(self._held) == 1 and (not self._plan.accumulates() or has_captured_cuda_graph()):
+            copy_gradients(sync.state.optimized())
+        sync.expect_backward(is_last)
+        with sync.skipped_syncs.micro_batch(is_last):
+            yield batch
+        self._held.add(number)
+        if number == 0:  # see StepBuffers
+            buffers.after = buffers.copy()
+        buffers.assign(buffers.before)
 
     def commit(self) -> Generator[Any, None, bool]:
         """Retries the step until it commits, and yields the micro-batches that this replica takes over meanwhile.

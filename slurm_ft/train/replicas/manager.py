@@ -27,6 +27,7 @@ import torchft
 from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
+from slurm_ft.core.step_times import stretch
 from slurm_ft.core.vote_errors import StepRejected
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import log_warning
@@ -54,12 +55,13 @@ from slurm_ft.train.replicas.sync_state import SyncEvent, SyncPhase, SyncState
 from slurm_ft.train.replicas.vote_rules import SaveWaiver, check_reductions
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
-from slurm_ft.train.runtime import automatic
+from slurm_ft.train.runtime import automatic, shared_runs
 from slurm_ft.train.runtime.communication import rendezvous
 from slurm_ft.train.runtime.communication.address import own_address, url_host
 from slurm_ft.train.runtime.guards.libraries import check_libraries
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.stopping import pause
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
@@ -123,6 +125,7 @@ class Manager(ManagerBase):
     _failed_syncs: FailedSyncs | None = None  # with a controller
     _guard: IntervalGuard | None = None  # with DiLoCo or LocalSGD
 
+    _requires_constant_batch = False  # in a run that several jobs share
     _unchecked_device: torch.device | None = None  # of the all-reduces since the last check
     _catch_up = CatchUp()  # a PeerCatchUp in a run, if this is the rank's first Manager
     _server = DeferredServer()
@@ -141,6 +144,7 @@ class Manager(ManagerBase):
     checks_gradients = True
     serves_copies_early = False  # only `optimizer.steps` needs that
     compares_batches = True  # not where slurm-ft divides the data
+    has_constant_batch = False  # whether the members of each quorum divide the same global batch
 
     # --- Construction ------------------------------------------------------------------------------------------------
 
@@ -153,6 +157,7 @@ class Manager(ManagerBase):
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
         self._save_waiver = SaveWaiver()
+        self._requires_constant_batch = shared_runs.requires_constant_batch()
         self._timer = work_time.create_timer()
         self._server = DeferredServer()
 
@@ -353,6 +358,18 @@ class Manager(ManagerBase):
         """The usual time of a training step, or 0 if it is unknown."""
         return self._catch_up.step_seconds
 
+    @property
+    def idle_seconds(self) -> float:
+        """How long the peers may compute a constant batch while this rank, which their quorum heals, has no work."""
+        quorum = self.last_quorum
+        is_behind = quorum is not None and quorum.max_replica_rank is None
+        if not is_behind or not self.has_constant_batch:
+            return 0.0
+        # Peers that were in their first step at this replica's start have not told it a step time.
+        usual = max(self.step_seconds, self._catch_up.peer_seconds) or self._view.timeouts["process_group"]
+        # Any number of replicas may have left since.
+        return usual * stretch(RankInfo.from_environ().replicas, quorum.max_world_size)
+
     def offer_state(self, summary: Any = None) -> None:
         """Lets joining peers fetch this rank's state until the next vote. Call it after each optimizer step.
 
@@ -404,6 +421,7 @@ class Manager(ManagerBase):
 
     def train_in_intervals(self, interval: Interval) -> None:
         """Sets this Manager up for local steps between sync steps. Its DiLoCo or LocalSGD calls this."""
+        self._check_global_batch("DiLoCo or LocalSGD")
         if self._view.ranks_per_replica > 1:
             self._view.client.donor_store = self._view.store
         self.interval = interval
@@ -688,6 +706,8 @@ class Manager(ManagerBase):
             self.on_sync_event(SyncEvent.VOTED, False)
             return False
 
+        self._check_global_batch("this script")
+
         # Each of these checks may record an error, which makes this rank vote against the commit.
         self._fail_step_if_state_invalid()
         if self.sync_step_state.fatal_error is not None:
@@ -712,6 +732,12 @@ class Manager(ManagerBase):
         is_typical_step = committed and self.heals == heals_before
         work_time.report(self._timer, is_typical_step)
         return committed
+
+    def _check_global_batch(self, subject: str) -> None:
+        """Ends a shared run if the result of its next commit would depend on which jobs are running."""
+        if self._requires_constant_batch and not self.has_constant_batch:
+            self._requires_constant_batch = False  # a run that has trained needs further commits to save
+            shared_runs.refuse_varying_batch(subject, has_trained=self.syncs > 0)
 
     def _reject_nonfinite_gradients(self) -> None:
         """Votes against the commit if a replica's gradient is not finite. This may run an all-reduce."""

@@ -3,7 +3,7 @@
 A dead peer needs no timeout: its agent reports it (survivors.py). So the process group's timeout only has to catch a
 hung one, and here it counts the time without progress. Progress is a collective that completes, data on gloo's
 connections, or a state transfer that the quorum waits for. The limit also grows with the step time and with the waits
-of recent commits, and doubles each time it expires.
+of recent commits, and doubles each time it expires. A member that is being healed also outlasts its peers' passes.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ class StallingManager(Protocol):
     def last_quorum(self) -> Any: ...
     @property
     def step_seconds(self) -> float: ...
+    @property
+    def idle_seconds(self) -> float: ...
     def errored(self) -> Any: ...
     def report_error(self, e: Exception) -> None: ...
     def transfer_is_moving(self) -> bool: ...
@@ -202,7 +204,8 @@ class Watchdog:
             self._moved_at = time.monotonic()
         stalled = time.monotonic() - self._moved_at
         self.limit.on_members(self._watched.members)
-        if self.limit.is_exceeded(stalled, manager.step_seconds):
+        peers_may_compute = stalled < FACTOR * manager.idle_seconds
+        if not peers_may_compute and self.limit.is_exceeded(stalled, manager.step_seconds):
             message = vote_errors.STALLED.format(stalled)
             ManagerView(manager).logger.warn(message)
             manager.report_error(TimeoutError(message))

@@ -25,6 +25,7 @@ from slurm_ft.train.titan.options import (
     check_outer_mode,
     check_outer_values,
     check_schedule,
+    check_shared_mode,
 )
 
 PRELOAD = (
@@ -127,6 +128,18 @@ def needs_check(arguments: Sequence[str]) -> bool:
     if options["constant_batch"] and not options["mode"]:  # the config decides the mode
         return True
     return any(options[name] for name in ("dataset_path", "module", "rest", "fragments"))
+
+
+def check_shared_run(arguments: Sequence[str]) -> None:
+    """Raises UsageError if the arguments show, without a config, that the global batch cannot be constant."""
+    options = command.make_context("titan", list(arguments), resilient_parsing=True).params
+    if options["rest"]:  # torchtitan's options may change the mode
+        return
+    has_default_config = options["config"] in (None, DEFAULT_CONFIG) and not options["module"]
+    if options["mode"]:
+        check_shared_mode(MODES[options["mode"]])
+    elif has_default_config and not any(argument.startswith("--mode") for argument in arguments):  # or it is misspelled
+        check_shared_mode(MODES["diloco"])
 
 
 def _parse(arguments: Sequence[str]) -> dict[str, Any]:

@@ -8,9 +8,10 @@ overlap then runs in rounds, until each micro-batch is in exactly one finite gra
 3. A tally (replicas/step_protocol.py) counts the members that hold each micro-batch.
 4. Unless all counts are 1, the members divide the missing micro-batches.
 
-Unless the config sets its size, the global batch is one micro-batch per data-parallel rank of the first job. Replicas
-beyond the number of micro-batches have no work. A failed step is repeated on the same data. Randomness is seeded by
-`debug.seed`, the step and the micro-batch, and the loss is the mean over all unmasked tokens of the global batch.
+Unless the config sets its size, the global batch is one micro-batch per data-parallel rank of all `--replicas` with
+which the training began, present or not. Replicas beyond the number of micro-batches have no work. A failed step is
+repeated on the same data. Randomness is seeded by `debug.seed`, the step and the micro-batch, and the loss is the mean
+over all unmasked tokens of the global batch.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, Memb
 from slurm_ft.train.replicas.collectives import sum_across
 from slurm_ft.train.replicas.step_protocol import StepProtocol, Tally, divide_batch
 from slurm_ft.train.runtime.progress import report_exact_data
+from slurm_ft.train.runtime.shared_runs import warn_of_idle_jobs
 from slurm_ft.train.state.rng import seed_all
 from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.local_step import LocalStep
@@ -36,6 +38,7 @@ from slurm_ft.train.titan.workload import OwnGradient, Workload
 
 Share = set[int]
 """The numbers of some micro-batches of the global batch."""
+MORE_MICRO_BATCHES = "set the config's global batch, and lower --batch-size"
 
 
 class ConstantBatch(Workload):
@@ -56,7 +59,9 @@ class ConstantBatch(Workload):
         self._data = cast(MicroBatchLoader, trainer.dataloader)
         self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage
         self._full_tokens = self._data.batch_tokens * self._data.batches_each
+        manager.has_constant_batch = True
         report_exact_data()
+        warn_of_idle_jobs(self._data.micro_batches, MORE_MICRO_BATCHES)
 
     def warm_up(self, batches: Iterator[Any]) -> None:
         first = min(self._data.share, default=0)

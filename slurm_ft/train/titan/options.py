@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.runtime.shared_runs import VARYING_BATCH
 
 MODES = {"diloco": "diloco", "local-sgd": "local_sgd", "per-step": None}
 
@@ -106,6 +107,14 @@ def check_constant_batch(method: str | None) -> None:
     """Raises UsageError unless the semi_sync_method `method` means per-step mode."""
     if method is not None:
         raise UsageError("--constant-batch needs replicas that synchronize in every step", "use --mode per-step")
+
+
+def check_shared_mode(method: str | None) -> None:
+    """Raises UsageError unless the semi_sync_method `method` can keep the global batch of a shared run constant."""
+    if method is not None:
+        name = "DiLoCo" if method.lower() == "diloco" else "LocalSGD"
+        hint = "give titan --mode per-step, or accept a varying batch with slurm-ft's --varying-batch"
+        raise UsageError(VARYING_BATCH.format(name), hint)
 
 
 def check_outer_mode(options: dict[str, Any], method: str | None) -> None:

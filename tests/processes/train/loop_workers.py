@@ -110,6 +110,43 @@ def probe_in_one_rank():
     send("trained")
 
 
+def in_shared_run(loads):
+    """The evaluation's loader and an unused second one do not concern the global batch."""
+    os.environ |= {"SLURM_FT_JOBS": "3", "SLURM_FT_CONSTANT_BATCH": "1"}
+    start()
+    evaluation = torch.utils.data.DataLoader(INPUTS, 4)
+    model = network()
+    optimizer = replicated(model)
+    loader = api.GlobalBatchLoader(INPUTS, 4, optimizer, shuffle=False)
+    api.GlobalBatchLoader(INPUTS, 2, optimizer)
+    while (step := optimizer.current_step()) < STEPS:
+        with torch.no_grad():
+            model(next(iter(evaluation)))
+        for batch in loader if step < loads else [INPUTS * (1 + api.global_rank())]:
+            model(batch).square().mean().backward()
+        optimizer.step()
+    if loads == STEPS:
+        assert_plain_weights(model, INPUTS.chunk(STEPS))
+    send("trained")
+
+
+def uneven_shares():
+    """Replica 0 computes two of the three micro-batches."""
+    start()
+    model = network()
+    optimizer = replicated(model)
+    loader = api.GlobalBatchLoader(INPUTS, 4, optimizer, global_batch_size=GLOBAL_BATCH)
+    while optimizer.current_step() < STEPS:
+        optimizer.manager._timer.next()  # as after each vote of a rank with hooks
+        is_timed = []
+        for batch in loader:
+            is_timed.append(optimizer.manager._timer._start is not None)
+            model(batch).square().mean().backward()
+        optimizer.step()
+    assert is_timed == [[False, True], [True]][optimizer.sync.member[0]]
+    send("trained")
+
+
 def spawned_ranks():
     """torch.multiprocessing.spawn sets none of torchrun's variables."""
     start(has_lighthouse=False)

@@ -39,6 +39,30 @@ def test_a_pass_without_gradients_in_one_rank_starts_no_collective(train):
     train(workers.probe_in_one_rank, ranks=2)
 
 
+def test_a_shared_run_accepts_a_global_batch_loader(train):
+    run = train(workers.in_shared_run, workers.STEPS, replicas=3)
+    assert not packets(run, "mistake")
+    assert not packets(run, "warning")
+
+
+def test_a_shared_run_refuses_own_batches_before_its_first_commit(start_run):
+    run = start_run(1, min_replicas=1)
+    run.start(workers.in_shared_run, 0, replica=0)
+    (refusal,) = run.agent.wait(lambda event: event["type"] == "refused")
+    assert "GlobalBatchLoader" in refusal["what"]
+    assert "--varying-batch" in refusal["what"]
+    assert not packets(run, "commit")
+
+
+def test_a_shared_run_that_turns_to_own_batches_is_ended_with_a_checkpoint(train):
+    run = train(workers.in_shared_run, 2)
+    assert len(packets(run, "mistake")) == 1
+
+
+def test_a_larger_share_of_the_global_batch_makes_no_straggler(train):
+    train(workers.uneven_shares, replicas=2)
+
+
 def test_ranks_that_the_script_has_spawned_get_different_data(train):
     train(workers.spawned_ranks, ranks=2)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import signal
 import sys
@@ -125,6 +126,23 @@ def test_restarted_lighthouse_keeps_the_long_timeout_if_the_first_commit_arrives
     assert estimate.is_too_short(MINIMUM)
     estimate.observe(Event(11.5, Kind.COMMIT, 0, {"committed": True, "lost": 1, "step": 0}))
     assert estimate.seconds == MAXIMUM
+
+
+@pytest.mark.parametrize(("is_constant", "expected"), [(True, [240, 1440, 240]), (False, [240, 240, 240])])
+def test_timeout_follows_the_replicas_that_share_a_constant_batch(is_constant, expected):
+    estimate = JoinTimeout(MINIMUM, MAXIMUM)
+    estimate.observe(Event(0.0, Kind.DATA_MODE, 0, {"exact": is_constant}))
+
+    def commit(steps):
+        for step, replica in itertools.product(steps, range(16)):
+            estimate.observe(Event(60.0 * step, Kind.COMMIT, replica, {"committed": True, "lost": 1, "step": step}))
+        return estimate.seconds
+
+    before = commit(range(9))
+    for replica in range(2, 16):
+        estimate.observe(Event(490.0, Kind.STEP_ENDING, replica))
+    assert [before, estimate.seconds, commit([9])] == expected
+    assert estimate.is_too_long(expected[1]) is is_constant
 
 
 def test_hang_does_not_count_as_training_time() -> None:

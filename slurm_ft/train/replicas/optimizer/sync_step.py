@@ -138,6 +138,7 @@ class SyncStep(Step):
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
         super().announce(global_batch)
         self.manager.compares_batches = not global_batch
+        self.manager.has_constant_batch = global_batch
         self._data_reports.report_mode(self)
 
     @property

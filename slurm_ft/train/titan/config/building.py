@@ -14,6 +14,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.versions import newer_titan
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.shared_runs import requires_constant_batch
 from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.config.adjustments import (
     adjust,
@@ -25,7 +26,7 @@ from slurm_ft.train.titan.config.adjustments import (
 )
 from slurm_ft.train.titan.config.checks import check
 from slurm_ft.train.titan.config.conversion import fault_tolerant
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_outer_mode, find_config
+from slurm_ft.train.titan.options import MODES, UnavailableHere, check_outer_mode, check_shared_mode, find_config
 from slurm_ft.train.titan.own_data.config import set_path, use_files
 from slurm_ft.train.titan.own_data.earlier import runs
 from slurm_ft.train.titan.text_loader import TextLoader
@@ -52,6 +53,9 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     is_earlier = options["dataset_path"] is not None and runs.is_earlier(info)
     config = _load(options, rest, info, is_earlier)
     check_outer_mode(options, config.fault_tolerance.semi_sync_method)
+    if requires_constant_batch():
+        check_shared_mode(config.fault_tolerance.semi_sync_method)
+        config.fault_tolerance.constant_batch = True
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
         column = options["dataset_column"]
         use_files(config, options["dataset_path"], column, options["seed"], options["check"], is_earlier)

@@ -23,6 +23,11 @@ class CatchUp:
         """The usual time of a training step, or 0 if it is unknown."""
         return 0.0
 
+    @property
+    def peer_seconds(self) -> float:
+        """The time between the sync steps of the peers that this replica has joined, or 0."""
+        return 0.0
+
     def peer_summary(self) -> Any:
         """Returns the summary that a training peer has last offered, or None."""
         return None
@@ -101,6 +106,10 @@ class PeerCatchUp(CatchUp):
     def step_seconds(self) -> float:
         return self.provider.step_seconds
 
+    @property
+    def peer_seconds(self) -> float:
+        return self.joiner.peer_interval if self.joiner else 0.0
+
     def peer_summary(self) -> Any:
         for peer in self._directory.training_peers(summary=True):
             if peer.summary:
@@ -151,7 +160,7 @@ class PeerCatchUp(CatchUp):
 
     def before_quorum(self, passes_follow: bool) -> float:
         own_seconds = self.provider.interval_seconds
-        peer_seconds = self.joiner.peer_interval if self.joiner else 0.0
+        peer_seconds = self.peer_seconds
         if passes_follow:  # the state stays the same during them
             self.provider.offer()
             self._directory.transport.overlap = peer_seconds if peer_seconds else own_seconds

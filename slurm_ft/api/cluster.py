@@ -26,6 +26,7 @@ from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.job_request import JobRequest, options_of, prepare
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, sbatch_value
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
+from slurm_ft.submit.shared_spec import adapted_to_jobs
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.submitted_run import check_shared
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
@@ -209,7 +210,7 @@ class Cluster:
 
     def _with_settings(self, spec: RunSpec, settings: config.Settings) -> RunSpec:
         used = settings.without((*IGNORED_SETTINGS, "state_interface"))  # the job sets the interface
-        return with_settings(replace(spec, cluster=self.kind), used, os.environ).validate()
+        return adapted_to_jobs(with_settings(replace(spec, cluster=self.kind), used, os.environ).validate())
 
     def _job_request(self, spec: RunSpec, folder: str | None, settings: config.Settings) -> JobRequest:
         turned_off = [name for name, value in self._options.items() if value is None or value is False]

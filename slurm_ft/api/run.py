@@ -27,6 +27,7 @@ from slurm_ft.observe.summary import exit_summary, lost_events_warning
 from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
+from slurm_ft.submit.array_watch import ArrayWatch, is_shared_run
 from slurm_ft.util.files import read_json
 
 POLL_SECONDS = 0.2
@@ -268,7 +269,8 @@ class Run:
         """Returns a function that checks whether the run's job or head process is gone."""
         if not self._job_id.isdigit():
             return liveness.AbandonedCheck(self.paths)
-        return JobWatch(self.paths, self._job_id, lambda message: None, cluster=self._cluster or cluster_of(os.environ))
+        watch = ArrayWatch if is_shared_run(self.paths) else JobWatch
+        return watch(self.paths, self._job_id, lambda message: None, cluster=self._cluster or cluster_of(os.environ))
 
     def __repr__(self) -> str:
         run_status = self.status()

@@ -71,6 +71,7 @@ def apply_launch_options(
             has_minimum=is_set("min_replicas"),
             launch_nodes=launch.nodes,
             nodes=usable,
+            jobs=options["jobs"],
         )
     )
     options.update(replicas=layout.replicas, nodes_per_replica=layout.nodes_per_replica, layout=layout.origin)

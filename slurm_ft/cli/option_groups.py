@@ -20,6 +20,8 @@ GROUPS = {
         "--dry-run",
     ),
     "Job and environment": (
+        "--jobs",
+        "--varying-batch",
         "--ranks-per-node",
         "--cpus-per-node",
         "--mem",

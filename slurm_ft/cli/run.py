@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from slurm_ft import env
+from slurm_ft.cli import shared_job
 from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import folder_name, spec_options
@@ -33,7 +34,7 @@ from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.submit import misplaced_runs, queue_folder, stages
+from slurm_ft.submit import misplaced_runs, queue_folder, shared_folder, stages
 from slurm_ft.submit.batch_step import (
     cancel_job_if_stopped,
     is_secondary_task,
@@ -49,6 +50,7 @@ from slurm_ft.submit.placement import allocation_placement, check_gpus, local_pl
 from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.epilogue import handles_time_limit
 from slurm_ft.submit.scripts.script import Script, fetch_job_script, submit_variables, without_suffix
+from slurm_ft.submit.shared_script import check_script
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import outlast_signal, time_limit_alarm
 from slurm_ft.util import lookup
@@ -88,7 +90,7 @@ class _RunFolder:
     Attributes:
         paths: The folder itself.
         requested: The folder that the command has asked for. It differs if the job has used it for another run.
-        stage: The command's place among the runs of its job's script, or None outside a job.
+        stage: The command's place among the runs of its job's script, or None outside a job and with `--jobs`.
         warning: What the user should know about the choice.
     """
 
@@ -145,17 +147,21 @@ def run_command(**options: Any) -> None:
     options |= given
     in_job = backend_of(options["cluster"]).uses_slurm
     spec, location = _plan_run(options, given, in_job)
+    is_shared = spec.policy.is_shared
+    if is_shared and script is not None:
+        check_script(script)
     folder = _choose_folder(spec, location, options, in_job)
     spec = with_recorded_layout(spec, folder.paths)
     if options["dry_run"]:
         click.echo(dry_run(folder.paths, spec, location))
         return
-    if in_job and is_secondary_task(os.environ):
+    if in_job and is_secondary_task(os.environ) and not is_shared:
         wait_for_first_task(folder.paths.lease)
         return
 
-    _enter_folder(folder, spec.name, options)
-    _exit_if_skipped(folder.paths, spec, location)
+    _enter_folder(folder, spec, options)
+    if not is_shared:
+        _exit_if_skipped(folder.paths, spec, location)
     if in_job and is_plain_job:
         warn(*plain_job_warnings(script, len(location.hosts), spec.policy, os.environ))
     has_own_ending = in_job and _script_handles_ending(script, given)
@@ -199,6 +205,9 @@ def _plan_run(options: dict[str, Any], given: dict[str, Any], in_job: bool) -> t
 
 
 def _choose_folder(spec: RunSpec, location: HeadLocation, options: dict[str, Any], in_job: bool) -> _RunFolder:
+    if spec.policy.is_shared:
+        paths = shared_folder.folder_of(options["run_dir"] or f"{options['runs']}/{spec.name}-%j", os.environ)
+        return _RunFolder(paths, str(paths.root), stage=None)
     job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
     first_job_id = os.environ.get(env.FIRST_JOB, location.job_id)
     default = Path(options["runs"]) / f"{spec.name}-{first_job_id}"
@@ -222,15 +231,17 @@ def _stage_in_job(root: str, spec: RunSpec, options: dict[str, Any]) -> stages.S
     return stage
 
 
-def _enter_folder(folder: _RunFolder, name: str, options: dict[str, Any]) -> None:
+def _enter_folder(folder: _RunFolder, spec: RunSpec, options: dict[str, Any]) -> None:
     """Records that the job uses this folder, and tells the user if that starts a new run."""
     warn(folder.warning)
-    if folder.stage is not None:
+    if spec.policy.is_shared:
+        shared_folder.enter(folder.paths, spec.policy.jobs, os.environ)
+    elif folder.stage is not None:
         folder.paths.create()
         queue_folder.hand_over(folder.paths, os.environ)
         folder.stage.record(folder.paths, os.environ)
     if not lookup.exists(folder.paths.spec):
-        _announce_new_run(folder, name, options)
+        _announce_new_run(folder, spec.name, options)
 
 
 def _announce_new_run(folder: _RunFolder, name: str, options: dict[str, Any]) -> None:
@@ -265,14 +276,18 @@ def _script_handles_ending(script: Script | None, given: dict[str, Any]) -> bool
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:
     """Supervises the run until it ends, and returns its exit code."""
     backend = backend_of(spec.cluster)
-    open_run(paths, spec)
+    log_options = options["tail"], options["verbose"], options.get("output", "")
     if backend.uses_slurm:
         for name, value in current_settings().variables().items():
             os.environ.setdefault(name, value)
+    if spec.policy.is_shared:
+        return shared_job.take_part(paths, spec, location, *log_options)
+    open_run(paths, spec)
+    if backend.uses_slurm:
         warn(*job_warnings(os.environ), vni_warning(spec, location.hosts, os.environ))
     replacement = job_of_script(paths, spec)
     click.echo(f"run folder: {paths.root}", err=True)
-    with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
+    with stream_to_job_log(paths, *log_options):
         alarm = time_limit_alarm(spec.policy, location.job_id) if backend.has_time_limit else ()
         code = supervise_run(paths, location, *alarm, spec=spec, replacement=replacement)
     for line in exit_summary(paths, code):

@@ -6,6 +6,7 @@ Options are a dictionary by parameter name, in which None stands for a value tha
 from __future__ import annotations
 
 import itertools
+import math
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -82,7 +83,9 @@ def commands_before(script: Script, last: shell.Command) -> Iterator[shell.Comma
     return itertools.takewhile(lambda command: command != last, shell.commands(script.text))
 
 
-def needed_nodes(script: Script, given: Mapping[str, Any], is_resized: bool, script_spares: int) -> int | None:
+def needed_nodes(
+    script: Script, given: Mapping[str, Any], is_resized: bool, script_spares: int, jobs: int = 1
+) -> int | None:
     """Returns the number of nodes that the run needs, or None if it is unknown.
 
     Args:
@@ -90,11 +93,14 @@ def needed_nodes(script: Script, given: Mapping[str, Any], is_resized: bool, scr
         given: The options of its run, from all sources.
         is_resized: Whether the command line of `submit` sets one of SIZE_OPTIONS.
         script_spares: The spare nodes that the script's --nodes includes.
+        jobs: The number of jobs that the script's --nodes describes one of. The result is for all of them.
 
     Raises:
         UsageError: The script requests fewer nodes than its own options need.
     """
     script_nodes = _minimum_nodes(script)
+    if script_nodes:
+        script_nodes *= jobs
     if backend_of(given.get("cluster") or "").is_one_machine:
         return script_nodes
     replicas = None if is_computed(given, SIZE_OPTIONS) else given.get("replicas")
@@ -115,9 +121,10 @@ def needed_nodes(script: Script, given: Mapping[str, Any], is_resized: bool, scr
     if needed and needed > script_nodes:
         if _has_minimum(given, script_nodes // (nodes_per_replica or 1)):
             return script_nodes
+        asked = script.options["nodes"] if jobs == 1 else f"{jobs} x {script.options['nodes']}"
         raise UsageError(
-            f"{script.path} asks Slurm for {script.options['nodes']} nodes, and its replicas need {needed}",
-            f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
+            f"{script.path} asks Slurm for {asked} nodes, and its replicas need {needed}",
+            f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={math.ceil(needed / jobs)}",
         )
     return needed
 

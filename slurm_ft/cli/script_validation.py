@@ -25,13 +25,14 @@ from slurm_ft.cli.script_options import (
 )
 from slurm_ft.controller.earlier_jobs import check_same_training
 from slurm_ft.controller.spec_changes import program_of
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.submit.program_checks import check_before_queue, script_of
 from slurm_ft.submit.scripts import prologue, run_line, shell
 from slurm_ft.submit.scripts.script import Script
+from slurm_ft.submit.shared_spec import adapted_to_jobs
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
@@ -94,6 +95,7 @@ def check_titan_command(
     ranks: int,
     given: Mapping[str, Any],
     run_dir: str | None,
+    jobs: int,
 ) -> None:
     """Checks a script's `titan` command, unless the shell computes a part of it. Raises UsageError."""
     argv: list[str] = []
@@ -103,8 +105,10 @@ def check_titan_command(
     if not nodes or "image" in given:
         return
     if all(shlex.quote(arg) == arg for arg in argv):
-        replica = ReplicaSpec(tuple(argv), nodes, ranks)
-        check_titan(replica, given.get("replicas") or 1, script.text, script.options, run_dir)
+        may_vary = bool(given.get("varying_batch")) or UNKNOWN_OPTIONS in given
+        policy = Policy(jobs=jobs, varying_batch=may_vary)
+        spec = adapted_to_jobs(RunSpec("script", ReplicaSpec(tuple(argv), nodes, ranks), policy=policy))
+        check_titan(spec.replica, given.get("replicas") or jobs, script.text, script.options, run_dir)
 
 
 def check_resume(script: Script, run_dir: str, program: tuple[str, ...], force: bool) -> None:

@@ -36,6 +36,7 @@ from slurm_ft.settings.defaults import with_named_timeouts, with_settings
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION, Quantity
 from slurm_ft.settings.presets import find_preset
 from slurm_ft.submit.scripts.launch_hint import main_program
+from slurm_ft.submit.shared_spec import adapted_to_jobs
 
 TIMEOUT = Quantity("timeout", lambda text: "{}={}".format(*parse_timeout(text)))
 """Validates `--timeout NAME=DURATION` and keeps it a string, which `submit SCRIPT` passes on to the job."""
@@ -62,6 +63,10 @@ spec_options = common.options(
                                                    "[default: set by srun or the launcher, else one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
                                                                           "failed nodes without a requeue."),
+    click.option("--jobs", type=int, default=1, show_default=True, metavar="N",
+                 help="Divide the run among the N jobs of an array. The first to start trains, and the others join."),
+    click.option("--varying-batch", is_flag=True,
+                 help="With --jobs, accept a global batch that shrinks while some of the jobs wait in the queue."),
     click.option("--replenish", is_flag=True,
                  help="Submit a further job for replicas that have no nodes. It runs this job's script, and joins."),
     click.option("--restarts-in-place", type=int, default=_DEFAULTS.in_place.restarts, show_default=True,
@@ -197,11 +202,13 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
         layout=options["layout"],
     )
     given = _overridden_settings(options) + [SETTINGS[name].field for name in timeouts]
+    if own.policy.is_shared:  # its jobs cannot stage, whatever the site prefers
+        given.append("stage")
     spec = with_settings(own, common.current_settings(), os.environ, given)
     periodic_signal = bool(spec.policy.save_every) and _is_signal_harmless(options)
     binds = spec.replica.binds if spec.replica.image else ()
     replica = replace(spec.replica, periodic_signal=periodic_signal, binds=binds)
-    return replace(spec, replica=replica).validate()
+    return adapted_to_jobs(replace(spec, replica=replica).validate())
 
 
 def _with_signal_of(preset: Preset, options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -285,6 +292,8 @@ def _policy(options: Mapping[str, Any]) -> Policy:
         max_requeues=_value(options, "max_requeues", _DEFAULTS.max_requeues),
         require_protection=options["require_protection"],
         replenish=options["replenish"],
+        jobs=options["jobs"],
+        varying_batch=options["varying_batch"],
     )
 
 

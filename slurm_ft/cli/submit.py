@@ -31,7 +31,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
-from slurm_ft.submit import arrays, local_run
+from slurm_ft.submit import arrays, local_run, shared_array
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.job_request import JobRequest, check_allowed, options_of, prepare, script_for
 from slurm_ft.submit.job_settings import job_settings, parse_arguments
@@ -118,7 +118,7 @@ def submit_command(**options: Any) -> None:
 
     The job has replicas x nodes-per-replica + spares nodes, and COMMAND runs once per rank. A launcher such as torchrun
     runs once per node. COMMAND can also be an sbatch script that calls `slurm-ft run`; options given here override the
-    script's.
+    script's. With --jobs, the nodes are divided among that many jobs.
 
     Exits with the run's exit code, unless --no-wait is set. Ctrl-C detaches without stopping the run; on a terminal it
     asks first.
@@ -126,7 +126,8 @@ def submit_command(**options: Any) -> None:
     check_dashes(options["command"][:1], "the command line")
     script = scripts.find(options["command"])
     backend = backend_of(options["cluster"])
-    if not backend.uses_slurm and not is_explicit("spares"):  # the setting is for Slurm's nodes
+    can_have_spares = backend.uses_slurm and options["jobs"] == 1
+    if not can_have_spares and not is_explicit("spares"):  # the setting is for the nodes of one Slurm job
         options["spares"] = 0
     if script is None or not backend.uses_slurm:  # only sbatch reads a script's options
         apply_launch_options(options)
@@ -164,7 +165,7 @@ def _submit_command(
     submitted = submit(options, spec)
     if submitted is None:
         return
-    _show_and_follow(options, spec.name, submitted, cluster, since)
+    _show_and_follow(options, spec.name, submitted, cluster, since, spec.policy.jobs)
 
 
 def _gpus_of_job(options: dict[str, Any]) -> int | None:
@@ -172,7 +173,7 @@ def _gpus_of_job(options: dict[str, Any]) -> int | None:
     if options["gpus_per_node"] is not None:
         return int(options["gpus_per_node"])
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
-    own = {"nodes": str(nodes), **parse_arguments(options["sbatch_args"])}
+    own = {"nodes": str(nodes // max(1, options["jobs"])), **parse_arguments(options["sbatch_args"])}
     site = job_settings(current_settings(), own, os.environ)
     return sbatch_lines.gpus_per_node(site.options() | own)
 
@@ -215,7 +216,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     if run_dir != queued and not options["parsable"]:
         click.echo("note: the job chooses its run folder when it starts; the path below will lead to it", err=True)
     submitted = Submitted(first.job_id, paths, first.cluster)
-    _show_and_follow(options, script.name, submitted, "slurm", since, is_script=True)
+    _show_and_follow(options, script.name, submitted, "slurm", since, request.jobs, is_script=True)
 
 
 def _show_sbatch_command(request: ScriptSubmission) -> None:
@@ -232,7 +233,13 @@ def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -
 
 
 def _show_and_follow(
-    options: dict[str, Any], name: str, submitted: Submitted, cluster: str, since: int, is_script: bool = False
+    options: dict[str, Any],
+    name: str,
+    submitted: Submitted,
+    cluster: str,
+    since: int,
+    jobs: int,
+    is_script: bool = False,
 ) -> None:
     """Prints the job ID. Without --no-wait or --parsable, follows the run and exits with its code."""
     job_id = submitted.job_id
@@ -241,11 +248,15 @@ def _show_and_follow(
         return
     uses_slurm = backend_of(cluster).uses_slurm
     job = f"job {job_id}" if uses_slurm else job_id
+    is_shared = jobs > 1
+    if is_shared:
+        job += f", an array of {jobs} jobs that share the run"
     click.echo(f"submitted {name} as {job}", err=True)
     click.echo(f"run folder: {submitted.paths.root}", err=True)
     if options["no_wait"]:
         return
-    code = follow_run(submitted.paths, job_id, cluster, submitted.cluster, since, options["verbose"], is_script)
+    verbose = options["verbose"]
+    code = follow_run(submitted.paths, job_id, cluster, submitted.cluster, since, verbose, is_script, is_shared)
     has_failed = 0 < code < 128  # higher codes stand for signals
     if has_failed and uses_slurm:  # a setup line may have failed without ending the script
         logs = SlurmClient(cluster=submitted.cluster).log_files(job_id)
@@ -320,4 +331,8 @@ def _check_job(options: dict[str, Any], request: JobRequest) -> None:
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))
         warn(*check_before_queue(spec.replica.command, surroundings, may_refuse=not options["dry_run"]))
-    warn(arrays.check(job_options, request.run_dir, options["chain"]))
+    if spec.policy.is_shared:
+        shared_array.check_no_chain(options["chain"])
+        warn(shared_array.common_log_warning(job_options))
+    else:
+        warn(arrays.check(job_options, request.run_dir, options["chain"]))

@@ -22,6 +22,7 @@ from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.submit.array_watch import ArrayWatch
 from slurm_ft.submit.queue_folder import await_run_folder
 
 DETACHED = "detached from the run"
@@ -36,20 +37,30 @@ def follow_run(
     since: int = 0,
     verbose: bool = False,
     is_script: bool = False,
+    is_shared: bool = False,
 ) -> int:
     """Follows the run and returns its exit code. Events before byte offset `since` belong to earlier jobs.
 
-    The job of a script may choose another folder than `paths`.
+    The job of a script may choose another folder than `paths`. For a shared run, `job_id` is the array's.
     """
-    return _RunFollower(paths, job_id, cluster, slurm_cluster, since, verbose, is_script).follow()
+    return _RunFollower(paths, job_id, cluster, slurm_cluster, since, verbose, is_script, is_shared).follow()
 
 
 class _RunFollower:
     """Prints a run's events, one job after the other. Its fields let it continue where Ctrl-C has interrupted it."""
 
     def __init__(
-        self, paths: RunPaths, job_id: str, cluster: str, slurm_cluster: str, since: int, verbose: bool, is_script: bool
+        self,
+        paths: RunPaths,
+        job_id: str,
+        cluster: str,
+        slurm_cluster: str,
+        since: int,
+        verbose: bool,
+        is_script: bool,
+        is_shared: bool,
     ) -> None:
+        self._is_shared = is_shared
         self._submitted_at = time.time()
         self._uses_slurm = backend_of(cluster).uses_slurm
         self._slurm_cluster = slurm_cluster
@@ -130,8 +141,14 @@ class _RunFollower:
         if code is None:
             return self._next_in_chain()
         if code == EXIT_TRY_AGAIN:
-            return self._await_continuation()
+            return self._await_next_task() if self._is_shared else self._await_continuation()
         return None
+
+    def _await_next_task(self) -> str | None:
+        """Waits until any job of the array has resumed the run, and returns the array's ID. None if no job is left."""
+        click.echo(f"waiting for another job of array {self._job_id} to continue the run", err=True)
+        has_resumed = wait_for_resume(self._paths, self._watch(self._job_id))
+        return self._job_id if has_resumed else None
 
     def _next_in_chain(self) -> str | None:
         """Returns the next job of a chain, which starts regardless of how this one has ended."""
@@ -165,7 +182,8 @@ class _RunFollower:
         return code
 
     def _watch(self, job_id: str) -> JobWatch:
-        return JobWatch(self._paths, job_id, partial(click.echo, err=True), cluster=self._slurm_cluster)
+        watch = ArrayWatch if self._is_shared else JobWatch
+        return watch(self._paths, job_id, partial(click.echo, err=True), cluster=self._slurm_cluster)
 
     def _client(self) -> SlurmClient | None:
         return SlurmClient(cluster=self._slurm_cluster) if self._uses_slurm else None

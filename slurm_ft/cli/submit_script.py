@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,6 +13,7 @@ import click
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import current_settings, is_explicit, warn
+from slurm_ft.cli.script_division import check_srun_totals, count_jobs, nodes_per_job
 from slurm_ft.cli.script_options import (
     SIZE_OPTIONS,
     UNKNOWN_OPTIONS,
@@ -33,13 +34,14 @@ from slurm_ft.settings.defaults import with_named_timeouts, with_settings
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.job_signals import NO_SIGNAL
 from slurm_ft.slurm.requeue_settings import refuse_expedite
-from slurm_ft.submit import arrays, queue_folder, srun_options
+from slurm_ft.submit import arrays, queue_folder, shared_array, srun_options
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, job_settings, parse_arguments, sbatch_value
 from slurm_ft.submit.script_submission import ScriptSubmission, missing_options
 from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.script_checks import check_launch, script_warnings, submission_warnings
+from slurm_ft.submit.shared_script import sharing_warnings
 from slurm_ft.submit.time_limit import warning_seconds
 
 IGNORED_SETTINGS = ("setup", "sbatch_args")
@@ -61,14 +63,16 @@ class _ScriptRun:
     Attributes:
         given: Its options from all sources. None stands for a value that is known only in the job.
         program: Its command, without a leading srun.
-        nodes: The number of nodes that it needs, or None if that is unknown.
-        is_resized: Whether the command line of `submit` changes its size.
+        nodes: The number of nodes that it needs in each job, or None if that is unknown.
+        is_resized: Whether the command line of `submit` or `--jobs` changes its size.
+        jobs: The number of jobs that share it.
     """
 
     given: dict[str, Any]
     program: tuple[str, ...]
     nodes: int | None
     is_resized: bool
+    jobs: int
 
 
 def build_submission(script: Script, options: dict[str, Any]) -> ScriptJob:
@@ -101,20 +105,35 @@ def build_submission(script: Script, options: dict[str, Any]) -> ScriptJob:
     name = given.get("name") or folder_name(script.name)
     run_dir = _plain_run_dir(job_script, given, options, name)
     if first_run.program and ranks:
-        check_titan_command(script, first_run.program, script_args, ranks, given, run_dir)
+        check_titan_command(script, first_run.program, script_args, ranks, given, run_dir, first_run.jobs)
     queued = _queue_folder(run_dir, given, options["runs"], name)
-    array_warning = arrays.check(job_options, run_dir or given.get("run_dir") or queued, options["chain"])
-    warn(*warnings, launch_warning, array_warning)
+    folder = run_dir or given.get("run_dir") or queued
+    array_warnings = _check_array(job_script, folder, first_run.jobs, options["chain"])
+    warn(*warnings, launch_warning, *array_warnings)
     if run_dir:
         check_resume(script, run_dir, first_run.program, bool(given.get("force_resume")))
+    if first_run.jobs > 1:
+        queued = naming.for_shared_run(queued)
+        run_dir = run_dir and naming.for_shared_run(run_dir)
 
     run_argv = _run_argv(typed)
     # An exclusive job gets all GPUs, however few it requests.
     may_get_more_gpus = "exclusive" in script.options and "gpus_per_node" in typed
     if may_get_more_gpus and ranks and "ranks_per_node" not in given:
         run_argv.append(f"--ranks-per-node={ranks}")
-    request = ScriptSubmission(script, arguments, script_args, tuple(run_argv), warning=warning, queue_folder=queued)
-    return ScriptJob(request, run_dir, first_run.nodes)
+    request = ScriptSubmission(
+        script, arguments, script_args, tuple(run_argv), warning=warning, queue_folder=queued, jobs=first_run.jobs
+    )
+    return ScriptJob(request, run_dir, first_run.nodes and first_run.nodes * first_run.jobs)
+
+
+def _check_array(script: Script, folder: str, jobs: int, chain: int) -> Sequence[str | None]:
+    """Returns warnings about the tasks of the script's array, if it has one. Raises UsageError."""
+    if jobs == 1:
+        return [arrays.check(script.options, folder, chain)]
+    shared_array.check_no_chain(chain)
+    naming.check_one_folder(folder)
+    return sharing_warnings(script, jobs)
 
 
 def _typed_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -132,12 +151,18 @@ def _read_run(script: Script, typed: dict[str, Any]) -> _ScriptRun:
     in_script = in_comments | on_line
     given = in_script | typed
     is_resized = not SIZE_OPTIONS.isdisjoint(typed)
-    nodes = needed_nodes(script, given, is_resized, script_spares=in_script.get("spares") or 0)
+    jobs = count_jobs(script, given)
+    if jobs > 1:
+        nodes = nodes_per_job(script, given, is_resized, jobs)
+    else:
+        nodes = needed_nodes(script, given, is_resized, script_spares=in_script.get("spares") or 0)
     if detect_launcher(program) == "srun":
         srun, program = srun_syntax.split(program[1:], unexpanded=True)
         srun_options.check(srun, program)
+        if jobs > 1:
+            check_srun_totals(script, srun)
         given.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
-    return _ScriptRun(given, program, nodes, is_resized)
+    return _ScriptRun(given, program, nodes, is_resized or jobs > 1, jobs)
 
 
 def _sbatch_overrides(script: Script, options: dict[str, Any], first_run: _ScriptRun) -> tuple[str, ...]:
@@ -152,6 +177,10 @@ def _sbatch_overrides(script: Script, options: dict[str, Any], first_run: _Scrip
     if first_run.nodes and not keeps_own_size:
         requested["nodes"] = str(first_run.nodes)
         requested |= scaled_totals(script, first_run.nodes)
+    if first_run.jobs > 1:
+        requested |= shared_array.array_options(first_run.jobs, own)
+        if own.get("open-mode", "append") != "append":  # a job that starts would erase the log of one that runs
+            requested["open-mode"] = "append"
     if uneven := sbatch_lines.uneven_gpus({**script.options, **requested}):
         raise UsageError(
             f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N"

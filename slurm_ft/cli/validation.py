@@ -17,6 +17,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.submit.scripts.prologue import ScriptSurroundings
+from slurm_ft.submit.shared_size import check_job_size
 
 INDEPENDENT_OPTIONS = frozenset(
     {"name", "run_dir", "runs", "jit_dir", "environment", "on_event", "health_check", "tail"}
@@ -40,7 +41,9 @@ def checked_spec(
     spec = make_spec(options, options["cluster"], ranks)
     check_launcher(spec.replica)
     has_minimum = "min_replicas" in given or is_explicit("min_replicas")
-    if nodes is not None and nodes < spec.hosts:
+    if nodes is not None and spec.policy.is_shared:
+        check_job_size(spec, nodes, has_minimum)
+    elif nodes is not None and nodes < spec.hosts:
         _check_smaller_job(spec, nodes, has_minimum)
     return spec
 
@@ -79,5 +82,8 @@ def check_run_line(
             warn(f"{error.message}, unless the job has other settings ({error.hint})")
             return
         is_complete = given.keys() - known.keys() <= INDEPENDENT_OPTIONS and nodes is not None and bool(program)
+        has_unknown_arguments = any("$" in word for word in program)
+        if has_unknown_arguments and options["jobs"] > 1:  # they may keep the batch constant
+            options["varying_batch"] = True
         if is_complete:
             checked_spec(options, known, nodes if options["cluster"] == "slurm" else None, {})

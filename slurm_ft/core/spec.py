@@ -399,6 +399,10 @@ class Policy:
             yield f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"
         if self.max_requeues < -1:
             yield f"--max-requeues is {self.max_requeues}", "at least 0"
+        if self.jobs < 1:
+            yield f"--jobs is {self.jobs}", "at least 1"
+        if self.varying_batch and self.jobs == 1:
+            yield "--varying-batch needs --jobs", "drop it: only a run of several jobs has to choose"
         if self.same_failures < 0:
             yield f"same_failures is {self.same_failures}", "a number of times, or 0 to turn it off"
         if not 0 <= self.backoff <= self.backoff_max:
@@ -573,6 +577,11 @@ class RunSpec:
         """The number of nodes that the run needs, including spare nodes."""
         return self.replicas * self.replica.hosts + self.spares
 
+    @property
+    def hosts_per_job(self) -> int:
+        """The number of nodes that each of the run's `policy.jobs` asks Slurm for."""
+        return self.hosts // self.policy.jobs
+
     def replicas_on(self, nodes: int) -> int:
         """Counts the replicas that fit into a job. The others are absent until further jobs join.
 
@@ -645,7 +654,10 @@ class RunSpec:
             yield "--require-protection needs the hooks", "drop it or --no-hooks"
         if self.cluster not in CLUSTERS:
             yield f"the cluster `{self.cluster}` is unknown", _one_of(CLUSTERS)
-        if self.policy.replenish and (obstacle := replenish_obstacle(self)):
+        if self.policy.is_shared:
+            if obstacle := next(_sharing_obstacles(self), None):
+                yield obstacle
+        elif self.policy.replenish and (obstacle := replenish_obstacle(self)):
             yield obstacle
 
     def _needs_save_requests(self) -> bool:
@@ -681,13 +693,48 @@ class RunSpec:
         return _build(RunSpec, fields, "run").validate()
 
 
+SHARED_SPARES: Problem = (
+    "--jobs rules out --spares, because every free node takes an absent replica",
+    "drop --spares: the other jobs train on when a node fails",
+)
+
+
+def _sharing_obstacles(spec: RunSpec) -> Iterator[Problem]:
+    """Yields the reasons why several jobs cannot share the run, the most basic first."""
+    if spec.cluster == "local":
+        yield "--jobs divides a run among Slurm jobs, and this run is local", "drop it; `slurm-ft join` adds nodes"
+    if spec.cluster == "kubernetes":
+        yield "--jobs divides a run among Slurm jobs, and this run is on Kubernetes", "drop it"
+    if _is_mesh(spec):
+        yield "--jobs does not suit a mesh, whose processes belong to its program's job", "run it in one job"
+    if is_submitit(spec.replica):
+        yield "--jobs cannot divide the job of a submitit function", "run it in one job, or submit a command"
+    if spec.replicas == 1:
+        hint = "use --chain for jobs that take turns, or train with several --replicas: see `slurm-ft docs replicas`"
+        yield "--jobs gives each job its own replicas, and this run has one", hint
+    if spec.policy.replenish:
+        yield "--jobs rules out --replenish", "drop --replenish: each of the jobs is requeued by itself"
+    if spec.spares:
+        yield SHARED_SPARES
+    if spec.replica.keeper != "off":
+        yield f"--jobs rules out --keeper {spec.replica.keeper}", "drop --keeper: replicas heal from their peers"
+    if spec.replica.standby == "all":
+        yield "--jobs rules out --standby all", "drop --standby: jobs that join a run have no standby agents"
+    if spec.stage:
+        yield "--jobs rules out --stage", "drop --stage: jobs that join a run use the shared environment"
+
+
+def _is_mesh(spec: RunSpec) -> bool:
+    return bool(spec.roles) or "slurm_ft.mesh.rank_worker" in spec.replica.command
+
+
 def replenish_obstacle(spec: RunSpec) -> Problem | None:
     """Returns why the run cannot submit jobs for its absent replicas, or None if it can."""
     if spec.cluster == "local":
         return "--replenish submits Slurm jobs, and this run is local", "drop it; `slurm-ft join` adds local nodes"
     if spec.cluster == "kubernetes":
         return "--replenish submits Slurm jobs, and Kubernetes replaces lost nodes itself", "drop it"
-    if spec.roles or "slurm_ft.mesh.rank_worker" in spec.replica.command:
+    if _is_mesh(spec):
         return "--replenish does not suit a mesh, whose processes belong to its program's job", "give it spare nodes"
     if is_submitit(spec.replica):
         return "--replenish cannot submit the job of a submitit function again", "give it spare nodes"

@@ -117,6 +117,42 @@ def add_run(folder: Path, environ: Mapping[str, str]) -> None:
     write_own([*others, ScriptStage(str(folder), str(folder), str(folder), incarnation(environ))], environ)
 
 
+def claim_for_array(folder: Path, environ: Mapping[str, str]) -> JobRecord | None:
+    """Records the one run of a whole job array. Returns the record that exists already, if any.
+
+    Of tasks that call this at the same time, only one finds no record.
+    """
+    name = _array_file_name(environ)
+    for directory in directories(environ):
+        with contextlib.suppress(OSError):
+            private.make_folder(directory)
+            draft = directory / f".{name}.{incarnation(environ)}"
+            private.write(draft, _array_record(folder, environ))
+            try:
+                os.link(draft, directory / name)  # unlike a rename, it fails if the name exists
+            except FileExistsError:
+                return _newest([directory / name])
+            finally:
+                draft.unlink()
+            return None
+    return None
+
+
+def write_for_array(folder: Path, environ: Mapping[str, str]) -> None:
+    """Replaces or renews the record of `claim_for_array`."""
+    for directory in directories(environ):
+        with contextlib.suppress(OSError):
+            private.make_folder(directory)
+            private.write(directory / _array_file_name(environ), _array_record(folder, environ))
+            return
+
+
+def _array_record(folder: Path, environ: Mapping[str, str]) -> str:
+    stage = ScriptStage(str(folder), str(folder), str(folder), incarnation(environ))
+    record = JobRecord(environ.get("SLURM_SUBMIT_DIR", ""), _start(environ), time.time(), [stage])
+    return json.dumps(asdict(record))
+
+
 def find(job_id: str, environ: Mapping[str, str]) -> JobRecord | None:
     """Returns the record of the latest job with this ID, such as `123` or `123_4`, or with any for `*`."""
     is_own = job_id == environ.get("SLURM_JOB_ID")
@@ -138,8 +174,16 @@ def _file_name(job_id: str, environ: Mapping[str, str]) -> str:
     """Returns the name for this job, or for the job `job_id` of its chain."""
     job = job_id or environ.get("SLURM_ARRAY_JOB_ID") or environ["SLURM_JOB_ID"]
     task = f"_{environ['SLURM_ARRAY_TASK_ID']}" if "SLURM_ARRAY_TASK_ID" in environ else ""
+    return f"{job}{task}.{_origin(environ)}.json"
+
+
+def _array_file_name(environ: Mapping[str, str]) -> str:
+    return f"{environ['SLURM_ARRAY_JOB_ID']}.{_origin(environ)}.json"
+
+
+def _origin(environ: Mapping[str, str]) -> str:
     origin = repr((environ.get("SLURM_CLUSTER_NAME"), environ.get("SLURM_SUBMIT_DIR")))
-    return f"{job}{task}.{hashlib.sha256(origin.encode()).hexdigest()[:8]}.json"
+    return hashlib.sha256(origin.encode()).hexdigest()[:8]
 
 
 def _start(environ: Mapping[str, str]) -> str:

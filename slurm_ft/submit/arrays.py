@@ -1,4 +1,7 @@
-"""Job arrays. Tasks with run folders of their own are separate runs, and tasks that share one are a chain."""
+"""Job arrays. Tasks with run folders of their own are separate runs, and tasks that share one are a chain.
+
+With `--jobs`, they train one run together instead (shared_array.py).
+"""
 
 from __future__ import annotations
 

@@ -17,12 +17,12 @@ from slurm_ft.submit.time_limit import signal_warning
 from slurm_ft.util import procfs
 
 
-def job_warnings(environ: Mapping[str, str] = os.environ) -> list[str]:
+def job_warnings(environ: Mapping[str, str] = os.environ, is_shared: bool = False) -> list[str]:
     """Returns warnings about the job's configuration, to print before the run starts."""
     warnings = []
     if warning := signal_warning(environ):
         warnings.append(warning)
-    if environ.get("SLURM_STEPMGR"):
+    if environ.get("SLURM_STEPMGR") and not is_shared:  # a shared run outlives each of its jobs
         warnings.append(
             f"job steps are managed by the job's first node, {environ['SLURM_STEPMGR']} (--stepmgr): "
             "losing that node ends the run"

@@ -17,6 +17,7 @@ from slurm_ft.slurm.job_signals import parse_signal
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.script_checks import script_warnings
+from slurm_ft.submit.shared_script import sharing_warnings
 from slurm_ft.submit.time_limit import is_fatal, warning_seconds
 
 UNLIMITED_SECONDS = 365 * 24 * 3600
@@ -45,6 +46,8 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
         subject = "the script has" if typed is None else "the job has"
         remedy = "add that as an #SBATCH line, or use `slurm-ft submit`" if script else "pass that to salloc"
         warnings.append(f"{subject} {', and '.join(lacking)}: {remedy}")
+    if script is not None and policy.is_shared:
+        warnings += sharing_warnings(replace(script, options=options), policy.jobs)
     if needs_signal and not _stops_run_in_time(options.get("signal", ""), environ):
         warnings.append(_missing_signal_warning(script, policy))
     return warnings
@@ -83,7 +86,7 @@ def _lacking(options: Mapping[str, str], script: Script | None, nodes: int, poli
         lacking.append("no --no-kill, so Slurm ends it when a node fails")
     if script is None:
         return lacking
-    may_be_requeued = policy.requeue and (nodes > 1 or "signal" in options)
+    may_be_requeued = policy.requeue and (nodes > 1 or "signal" in options or policy.is_shared)
     if may_be_requeued and "open-mode" not in options:
         lacking.append("no --open-mode=append, so a requeue may overwrite this log")
     return lacking

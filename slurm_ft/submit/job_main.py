@@ -45,9 +45,7 @@ class SuperviseRun:
     def __call__(self) -> None:
         spec = RunSpec.from_json(self.spec)
         try:
-            os.environ.setdefault(env.SIGNAL, self.signal or f"B:USR2@{warning_seconds(spec.policy)}")
-            placement = allocation_placement(os.environ)
-            check_gpus(placement, os.environ)
+            placement = self.locate(spec)
             paths = RunPaths(naming.expand(self.run_dir, placement.job_id, os.environ))
             job_record.write_only_run(paths.root, os.environ)
             if skip := skip_reason(paths, os.environ):
@@ -60,6 +58,13 @@ class SuperviseRun:
             code = error.exit_code
         cancel_job_if_stopped(code, os.environ)
         _exit_if_nonzero(code)
+
+    def locate(self, spec: RunSpec) -> HeadLocation:
+        """Returns the job's checked nodes, and exports its --signal. Raises UsageError or LaunchError."""
+        os.environ.setdefault(env.SIGNAL, self.signal or f"B:USR2@{warning_seconds(spec.policy)}")
+        placement = allocation_placement(os.environ)
+        check_gpus(placement, os.environ)
+        return placement
 
     def _supervise(self, spec: RunSpec, paths: RunPaths, placement: HeadLocation) -> int:
         """Runs the head until the run ends in this job, and returns the exit code."""

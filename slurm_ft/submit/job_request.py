@@ -17,14 +17,18 @@ from pathlib import Path
 from slurm_ft import __version__
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.run_folder import naming
 from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit.job_settings import job_settings, network_lines, parse_arguments
 from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.shared_array import array_options
+from slurm_ft.submit.shared_size import check_job_size, divide
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.util.own_python import own_python
 
 JOB_ENTRY = "slurm_ft.submit.job_entry"
+SHARED_ENTRY = "slurm_ft.cli.shared_entry"
 
 
 @dataclass(frozen=True)
@@ -67,19 +71,25 @@ def prepare(
     """Builds the JobRequest for a run, without contacting Slurm.
 
     `named` has the values of the user's sbatch options. `extra` holds complete options, which take precedence; one that
-    the site does not allow raises UsageError.
+    the site does not allow raises UsageError, as does a run that cannot be divided among its `policy.jobs`.
     """
     check_allowed(extra, settings.get_list("allowed_sbatch_args"))
     folder = runs.absolute()
-    own = {"nodes": str(spec.hosts), **named, **parse_arguments(extra)}
+    own = {"nodes": str(spec.hosts_per_job), **named, **parse_arguments(extra)}
     site = job_settings(settings, own, environ)
     refuse_expedite(site.options() | parse_arguments(extra))
     requested = {**site.named, **named}
     if requested.get("gpus-per-node") == "0":  # it only displaces the site's GPUs, and Slurm may know of none
         del requested["gpus-per-node"]
+    pattern = str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j"
+    if spec.policy.is_shared:
+        replicas_per_job = divide(spec.replicas, "replica", spec.policy.jobs)
+        check_job_size(spec, replicas_per_job * spec.replica.hosts)
+        requested |= array_options(spec.policy.jobs, site.options() | own)
+        pattern = naming.for_shared_run(pattern)
     return JobRequest(
         spec=spec,
-        run_dir=str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j",
+        run_dir=pattern,
         folder=folder / ".submitit",
         options=sbatch_options({}, site.sbatch_args) + sbatch_options(requested, extra),
         setup=(*site.setup, *setup),
@@ -127,6 +137,8 @@ def options_of(request: JobRequest) -> dict[str, str]:
 
 def script_for(request: JobRequest, module: str = JOB_ENTRY) -> str:
     """Returns the job's sbatch script. Its last command runs `module`, which unpickles and calls the job's function."""
+    if request.spec.policy.is_shared:
+        module = SHARED_ENTRY
     return render_script(request, shlex.join([*own_python(), "-u", "-m", module, str(request.folder)]))
 
 
@@ -142,7 +154,8 @@ def render_script(request: JobRequest, command: str) -> str:
     return environment.from_string(template).render(
         version=__version__,
         name=request.spec.name,
-        nodes=request.spec.hosts,
+        nodes=request.spec.hosts_per_job,
+        jobs=request.spec.policy.jobs,
         options=request.options,
         setup=request.setup,
         network=network_lines(request.network),

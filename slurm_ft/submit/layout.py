@@ -6,11 +6,15 @@ The guess is one replica per node if `--min-replicas` is set, or if the program 
 `ReplicatedOptimizer`, or names a replica variable. Otherwise it is one replica on all nodes. An `srun` line or a
 launcher for several nodes gives one replica on its nodes, without the spares. A shell command that uses a replica
 variable is never relaunched.
+
+With `--jobs`, nothing is guessed, because the option itself asks for replicas. Each node is one, unless an `srun` line
+or a launcher spans several: such a line describes one job.
 """
 
 from __future__ import annotations
 
 import ast
+import math
 import os
 import re
 import shutil
@@ -49,6 +53,7 @@ class LayoutRequest:
         has_minimum: Whether `--min-replicas` is set.
         launch_nodes: The nodes of the user's `srun` line, or of a launcher for several nodes.
         nodes: The nodes of the allocation, without the spares. None if the layout decides how many are needed.
+        jobs: `--jobs`. Each has an allocation of `nodes`.
     """
 
     command: tuple[str, ...]
@@ -57,6 +62,7 @@ class LayoutRequest:
     has_minimum: bool = False
     launch_nodes: int | None = None
     nodes: int | None = None
+    jobs: int = 1
 
 
 @dataclass(frozen=True)
@@ -70,6 +76,8 @@ class RunLayout:
 
 def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.environ) -> RunLayout:
     """Returns the layout that a run starts with. Invalid numbers are left to `RunSpec.validate`."""
+    if request.jobs > 1:
+        return _shared_layout(request)
     nodes = request.nodes or 1
     replicas = request.replicas
     if request.nodes_per_replica is not None:
@@ -86,6 +94,20 @@ def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.envir
     if replicas is not None:
         return RunLayout(replicas, 1)
     return _guess(request, nodes, environ)
+
+
+def _shared_layout(request: LayoutRequest) -> RunLayout:
+    """Returns the layout of a run that several jobs share. A replica may be too large for a job (shared_size.py)."""
+    size = request.nodes_per_replica
+    if size is None:
+        size = request.launch_nodes or 1
+        if request.nodes and request.replicas:
+            replicas_per_job = math.ceil(max(1, request.replicas) / request.jobs)
+            size = min(size, max(1, request.nodes // replicas_per_job))
+    if request.replicas is not None:
+        return RunLayout(request.replicas, size)
+    replicas_per_job = max(1, (request.nodes or 1) // max(1, size))
+    return RunLayout(request.jobs * replicas_per_job, size)
 
 
 def _guess(request: LayoutRequest, nodes: int, environ: Mapping[str, str]) -> RunLayout:

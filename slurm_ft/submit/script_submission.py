@@ -31,6 +31,7 @@ from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.scripts import run_line
 from slurm_ft.submit.scripts.script import Script, options_with
+from slurm_ft.submit.shared_array import limit_error
 
 REJECTED_PREFIX = re.compile(r"^#(?=SLURM_FT\b)", re.MULTILINE)
 
@@ -71,6 +72,7 @@ class ScriptSubmission:
         warning: Seconds before the time limit at which the run's own timer warns it, if the job has no --signal.
         queue_folder: The pattern of the folder that represents the run until its job starts (queue_folder.py).
         first_job: The first job of the chain, in a later one.
+        jobs: The number of jobs that share the run.
     """
 
     script: Script
@@ -81,6 +83,7 @@ class ScriptSubmission:
     warning: int = 0
     queue_folder: str = ""
     first_job: str = ""
+    jobs: int = 1
 
     def argv(self, *extra: str, path: Path | None = None) -> list[str]:
         return ["sbatch", "--parsable", *extra, *self.options, str(path or self.script.path), *self.arguments]
@@ -122,7 +125,7 @@ def submit_script(request: ScriptSubmission) -> SubmittedJob:
     reason = rejection_reason(result)
     if reason is not None:
         hint = f"see the #SBATCH lines of {request.script.path}; `sinfo` lists the available nodes"
-        raise rejection_error(reason, preflight_error, hint)
+        raise limit_error(reason, request.jobs) or rejection_error(reason, preflight_error, hint)
     warn_if_waiting(preflight_error, request.chain)
     return submitted_job(result.stdout, options_with(request.script, request.options).get("job-name", ""))
 

@@ -36,6 +36,7 @@ from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
 from slurm_ft.submit.job_request import JOB_ENTRY, JobRequest, options_of, render_script, script_for
 from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.shared_array import limit_error
 from slurm_ft.submit.submitted_run import (
     Submitted,
     after_submission,
@@ -131,7 +132,8 @@ def submit_callable(
             handle = executor.submit(main)
         except submitit.core.utils.FailedJobError as error:
             reason = _extract_sbatch_error(str(error))
-            raise rejection_error(reason, preflight_error, _describe_request(request)) from None
+            at_limit = limit_error(reason, request.spec.policy.jobs)
+            raise at_limit or rejection_error(reason, preflight_error, _describe_request(request)) from None
     warn_if_waiting(preflight_error, request.chain)
     return jobs[-1], handle
 
@@ -164,6 +166,8 @@ def preflight(request: JobRequest) -> str | None:
 def _describe_request(request: JobRequest) -> str:
     spec = request.spec
     text = f"{spec.hosts} nodes were requested ({spec.replicas} replicas of {spec.replica.hosts}, {spec.spares} spares)"
+    if spec.policy.is_shared:
+        text += f" in {spec.policy.jobs} jobs"
     if request.options:
         text += f", with {' '.join(request.options)}"
     return f"{text}; `sinfo` lists the available nodes"

@@ -75,7 +75,11 @@ def _keeps_files(commands: Iterable[Command], text: str) -> bool:
     substituted = {found[1] or found[2] for found in SUBSTITUTION.finditer(text)}
     if not substituted <= QUERIES:
         return False
-    return all(command.argv[0] in INERT or _only_sets_environment(command) for command in commands)
+    return not any(map(may_change_files, commands))
+
+
+def may_change_files(command: Command) -> bool:
+    return command.argv[0] not in INERT and not _only_sets_environment(command)
 
 
 def _only_sets_environment(command: Command) -> bool:

@@ -18,10 +18,13 @@ from tests.simulations.virtual.replicas.search import Plan, play
 from tests.simulations.virtual.replicas.training import Script, replicating
 
 HAS_HEALED = Moment("is being healed", 4.0)
+HAS_MISSED_START = Moment("begins step 1")
+"""An earlier job might take part in the first quorum, and would then need no heal."""
 
 
 def run(*visits, strikes=(), code=0, replicas=2, vacant=1, steps=20, **script):
     """Returns a training of steps that take a second, in which all the strikes and endings have happened."""
+    visits = [visit._replace(arrives=HAS_MISSED_START) if visit.arrives == Moment() else visit for visit in visits]
     script = Script(replicas=replicas, vacant=vacant, steps=steps, step_seconds=1.0, visits=visits, **script)
     training = play(1, Plan(script, list(strikes)))
     assert {strike.kind for strike in strikes} <= set(training.faults.injected)

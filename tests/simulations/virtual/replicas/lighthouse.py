@@ -53,6 +53,8 @@ class Lighthouse:
         """Does what controller/lighthouse/server.py does around torchft's server."""
         options = server._parser().parse_known_args(self.process.argv[3:])[0]
         sleep(self._kernel.rng.uniform(0.1, 0.5))
+        if options.outlast_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
         least = options.join_timeout_ms / 1000
         estimate = JoinTimeout(least, max(least, options.most_join_timeout_ms / 1000))
         log = Follower(options.events, 0)
@@ -165,7 +167,7 @@ class Connection:
 
     def _has_exited_in_order(self, lighthouse):
         """A kill may also come between the answers of one quorum, so the model lets it drop those in flight."""
-        return lighthouse.process.code == -signal.SIGTERM and not self._connection.cancelled()
+        return lighthouse.process.code in (-signal.SIGTERM, -signal.SIGINT) and not self._connection.cancelled()
 
     def _connect(self):
         """Returns whether data flows. A connection to a dead node stays open until the proxy drops it."""

@@ -20,6 +20,7 @@ from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT,
 PEERS_FINISHED = "other replicas finished the training"
 FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it writes after the training may be missing"
 CANNOT_GROW = "some replicas have no nodes, and only those of a torchft program can join later: lower --replicas"
+CANNOT_SHARE = "--jobs needs a program whose replicas train one model with torchft; see `slurm-ft docs replicas`"
 MAX_NAMED_NODES = 4
 
 
@@ -33,13 +34,15 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str | None:
             return persistent
     if state.uses_torchft and state.min_replica_size > len(state.replicas):
         return _describe_unreachable_minimum(state)
-    if state.separate and _has_vacancy(state):
-        return CANNOT_GROW
+    if state.separate and (why := _why_torchft_is_needed(state)):
+        return why
     return _why_too_few_are_left(state, policy)
 
 
-def _has_vacancy(state: RunState) -> bool:
-    return any(replica.is_vacant for replica in state.replicas)
+def _why_torchft_is_needed(state: RunState) -> str | None:
+    if state.array:
+        return CANNOT_SHARE
+    return CANNOT_GROW if any(replica.is_vacant for replica in state.replicas) else None
 
 
 def _why_too_few_are_left(state: RunState, policy: Policy) -> str | None:
@@ -70,7 +73,7 @@ def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: st
     has_refusal = any(replica.refusal for replica in state.replicas)
     if is_up_to_program or has_refusal or _may_be_crash_loop(leaving, state):
         return None
-    if not _continues_without(leaving, state, policy):
+    if state.array or not _continues_without(leaving, state, policy):  # a shared run's jobs come back by themselves
         return None
     if with_other_jobs := replenish.advice(state, run_dir):
         return with_other_jobs
@@ -220,8 +223,8 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     if state.min_replica_size > len(state.replicas):
         return EndRun(EXIT_PERMANENT, _describe_unreachable_minimum(state))
     has_worked_alone = state.separate or (state.first_done is not None and not state.uses_torchft)
-    if has_worked_alone and _has_vacancy(state):
-        return EndRun(EXIT_PERMANENT, CANNOT_GROW)
+    if has_worked_alone and (why := _why_torchft_is_needed(state)):
+        return EndRun(EXIT_PERMANENT, why)
     persistent = blame.persistent_failure(now, state, policy)
     decisive = state.failures[-1].replica if persistent else _given_up_last(state)
     if not persistent and (why := job_decisions.why_too_few_stay(state, policy)):

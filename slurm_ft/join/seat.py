@@ -17,7 +17,7 @@ from typing import Protocol
 
 from slurm_ft.agent.failover import POLL_INTERVAL, Election
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_FAILED, SlurmFTError
+from slurm_ft.errors import SlurmFTError
 from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.session import clean_up_after_success
 from slurm_ft.run_folder import lease as leases
@@ -134,8 +134,10 @@ class Seat:
             self.is_over.set()
             raise
         finally:
-            if self.failure is not None and is_new_session and not _has_had_controller(lease):
-                code = self.failure.exit_code or EXIT_FAILED
+            if self.failure is not None:
+                self.failure.show()
+                if is_new_session and not _has_had_controller(lease):
+                    code = self.failure.exit_code
             self._give_back(lease, code)
 
     def _give_back(self, lease: Lease, code: int | None) -> None:

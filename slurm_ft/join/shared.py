@@ -34,7 +34,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.lease import Claim, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.util import log_level
+from slurm_ft.util import log_level, lookup
 from slurm_ft.util.stdio import ignore_stdio_errors
 
 HEIR = "slurm_ft.join.heir"
@@ -164,6 +164,10 @@ async def _stay(claimant: Claimant, turn: _Turn, since: float) -> tuple[Outcome,
         with contextlib.ExitStack() as stack:
             if candidate.own.holds_cores:
                 stack.callback(release_holder, candidate.own.allocation)
+            while not await asyncio.to_thread(lookup.exists, paths.endpoint):  # the run's first controller is starting
+                if not seat.is_held:
+                    return Outcome("the run has no controller", may_rejoin=seat.failure is None), seat.ended
+                await asyncio.sleep(stay.POLL_INTERVAL)
             stack.enter_context(guarding(candidate.own, ("-m", HEIR, str(paths.root), candidate.own.id)))
             stack.enter_context(copying_events(paths, candidate.own.id, _unless_head(seat)))
             return await serve(candidate, seat)
@@ -195,6 +199,4 @@ async def serve(candidate: Candidate, seat: Seat) -> tuple[Outcome, int | None]:
             async with asyncio.timeout(HEAD_END_TIMEOUT):
                 await seat.is_over.wait()
     await seat.vacate()
-    if seat.failure is not None:
-        seat.failure.show()
     return outcome, seat.ended

@@ -7,17 +7,22 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from slurm_ft.core import commits
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
+from slurm_ft.util.files import write_atomic
 from tests.clusters.slurm.batch_run import REQUEUE_CODE, BatchRun
 from tests.clusters.slurm.jobs import active_jobs
 from tests.clusters.slurm.preemptible_job import CONF
+from tests.clusters.slurm.programs import joining_loop
+from tests.processes.train import titan_records
 from tests.support.waiting import wait_until
 
+LOOP = f"-- {sys.executable} {joining_loop.__file__} 0.3"
 FAILURES = (Kind.RANK_FAILED, Kind.AGENT_LOST, Kind.AGENT_UNREACHABLE, Kind.TORCHFT_ERROR, Kind.SURVIVORS_TOLD)
 
 
@@ -68,7 +73,7 @@ class JoinedRun(BatchRun):
 
     def commits(self, replica):
         events = commits.expand(read(self.event_log)) if self.event_log.exists() else ()
-        votes = [event for event in events if event.kind is Kind.COMMIT and event.replica == replica]
+        votes = [event for event in events if event.kind is Kind.COMMIT and replica in (None, event.replica)]
         return [event for event in votes if event.data["committed"]]
 
     def trains(self, replica, attempt):
@@ -84,6 +89,17 @@ class JoinedRun(BatchRun):
 
     def has_left_no_job(self):
         wait_until(lambda: not active_jobs(self.cluster), 120, "the queue is empty")
+
+
+def finish_loop(run):
+    """Ends the loop a few steps from now, compares its final model with plain PyTorch's, and returns its steps."""
+    steps = max(event.data["step"] for event in run.commits(None)) + 30
+    write_atomic(run.folder / "last-step", str(steps).encode())
+    assert run.until(Kind.RUN_ENDED, where=lambda event: event.data["code"] != REQUEUE_CODE).data["code"] == 0
+    expected = {f"model.{name}": tensor for name, tensor in joining_loop.reference(steps).items()}
+    final = titan_records.read_checkpoint(run.run_folder / "checkpoints" / "final", expected)
+    torch.testing.assert_close(final, expected, rtol=0, atol=1e-9)
+    return steps
 
 
 @pytest.fixture

@@ -1,23 +1,18 @@
 """Further jobs join a run on a real Slurm, and leave it at their time limit, at a preemption or by a kill."""
 
-import sys
-
 import pytest
-import torch
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.transitions import fold
 from slurm_ft.run_folder.event_log import read
-from slurm_ft.util.files import write_atomic
 from tests.clusters.slurm import joined_run as driver
-from tests.clusters.slurm.programs import joining_loop
+from tests.clusters.slurm.joined_run import LOOP, finish_loop
 from tests.gpus.cuda.readme_job import ASSETS
-from tests.processes.train import narrow_llama, titan_records
+from tests.processes.train import narrow_llama
 
 pytestmark = [pytest.mark.compares, pytest.mark.timeout(900)]
 joined_run = driver.joined_run  # the fixture
 
-LOOP = f"-- {sys.executable} {joining_loop.__file__} 0.3"
 TITAN_STEPS = 100
 TITAN = (
     f"-- titan --config recorded_titan:slow_llama3_8b --seq-len 32 --steps {TITAN_STEPS} --mode per-step "
@@ -57,17 +52,6 @@ def check_end(run, steps):
     assert state.replicas[1].failures <= 3, "only the lost node has failed, and then two launches on it"
     assert not state.bad_hosts
     assert [event.data["step"] for event in run.commits(0)] == list(range(steps))
-
-
-def finish_loop(run):
-    """Ends the loop a few steps from now, compares its final model with plain PyTorch's, and returns its steps."""
-    steps = run.commits(0)[-1].data["step"] + 30
-    write_atomic(run.folder / "last-step", str(steps).encode())
-    assert run.until(Kind.RUN_ENDED).data["code"] == 0
-    expected = {f"model.{name}": tensor for name, tensor in joining_loop.reference(steps).items()}
-    final = titan_records.read_checkpoint(run.run_folder / "checkpoints" / "final", expected)
-    torch.testing.assert_close(final, expected, rtol=0, atol=1e-9)
-    return steps
 
 
 def test_a_loop_trains_the_same_model_in_three_jobs(joined_run):

@@ -1,0 +1,100 @@
+"""The tasks of a job array share a run on a real Slurm."""
+
+import signal
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from slurm_ft.run_folder import lease
+from tests.clusters.slurm import joined_run as driver
+from tests.clusters.slurm.joined_run import LOOP, finish_loop
+
+pytestmark = [pytest.mark.compares, pytest.mark.timeout(900)]
+joined_run = driver.joined_run  # the fixture
+
+SCRIPT = """\
+#!/bin/bash
+#SBATCH --exclusive --time=1:00:00 --partition=low --output=%A_%a.log
+slurm-ft run --run-dir run --replicas {replicas} {program} || exit
+echo "$SLURM_ARRAY_TASK_ID" >> after_training
+"""
+
+
+def submit(run, nodes):
+    (run.folder / "train.sh").write_text(SCRIPT.format(replicas=nodes, program=LOOP))
+    return run.call("slurm-ft", "submit", "--parsable", "--local-run-dir", "--jobs=2", f"--nodes={nodes}", "train.sh")
+
+
+def head_of(run):
+    """Returns the task that has the head, its node and its replica."""
+    claim = lease.newest(run.run_folder / "lease")
+    placed = [event for event in run.events(Kind.REPLICA_PLACED) if event.data["job_id"] == claim.job_id]
+    return claim.job_id, claim.host, placed[-1].replica
+
+
+def test_a_run_outlives_each_of_its_jobs(joined_run):
+    run = joined_run(node_timeout=10, proctrack="linuxproc")
+    array = submit(run, nodes=2)
+    run.sbatch("cp after_training dependent", f"--dependency=afterok:{array}")
+    run.trains(0, attempt=1)
+    run.trains(1, attempt=1)
+    assert len(run.events(Kind.HEAD_STARTED)) == 1
+
+    first, _, first_replica = head_of(run)
+    run.call("scontrol", "requeue", first)
+    run.until(Kind.ADOPTED)
+    run.trains(first_replica, attempt=2)
+    second, node, second_replica = head_of(run)
+    assert second != first
+    assert len(run.events(Kind.RANKS_STARTED, second_replica)) == 1
+    assert not run.failures_since(0)
+
+    run.cluster.kill_host(node)
+    run.until(Kind.ADOPTED, count=2)
+    run.job_event(Kind.JOB_LEFT, second)
+    run.wait_until(lambda: run.state_of(second)[0] == "PENDING", "Slurm's requeue")
+    finish_loop(run)
+    run.cluster.revive_host(node)
+    run.has_left_no_job()
+    assert len(run.events(Kind.RANKS_STARTED, first_replica)) == 2
+    assert len(run.events(Kind.RUN_STARTED)) == 1
+    assert (run.folder / "dependent").read_text() == f"{first.partition('_')[2]}\n"
+
+
+def test_jobs_that_end_together_save_once(joined_run):
+    run = joined_run()
+    line = f"exec slurm-ft run --run-dir run --jobs 2 {LOOP}"
+    array = run.sbatch(line, "--array=0-1", "--partition=low", "--requeue")
+    run.trains(0, attempt=1)
+    run.trains(1, attempt=1)
+    run.call("scancel", "--batch", f"--signal={signal.SIGUSR2.value}", array)
+    ended = run.until(Kind.RUN_ENDED)
+    assert ended.data["code"] == 75
+    (saved,) = run.events(Kind.SAVE_ENDED)
+    assert saved.data["complete"]
+
+    run.trains(0, attempt=2)
+    run.trains(1, attempt=2)
+    resumed = min(event.data["step"] for replica in (0, 1) for event in run.commits(replica) if event.t > ended.t)
+    assert resumed == saved.data["step"]
+    run.call("scancel", head_of(run)[0])
+    run.until(Kind.ADOPTED)
+    finish_loop(run)
+    run.has_left_no_job()
+    assert not run.failures_since(0)
+
+
+def test_the_only_job_saves_after_the_loss_of_its_first_node(joined_run):
+    run = joined_run(hosts=3, node_timeout=10)
+    submit(run, nodes=4)
+    run.trains(0, attempt=1)
+    run.trains(1, attempt=1)
+    trained = run.commits(1)[-1].data["step"]
+    run.cluster.kill_host(head_of(run)[1])
+    ended = run.until(Kind.RUN_ENDED)
+    assert ended.data["code"] == 75
+
+    run.trains(0, attempt=2)
+    assert min(event.data["step"] for event in run.commits(0) if event.t > ended.t) > trained
+    finish_loop(run)
+    run.has_left_no_job()

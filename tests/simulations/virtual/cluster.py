@@ -9,6 +9,7 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 from slurm_ft.control import commands as control
@@ -42,7 +43,8 @@ HISTORY_LINES = 400
 class Cluster:
     """A job whose first head is on node0. Time passes only in `wait`, `until` and the methods that call them.
 
-    That job has no nodes for the last `vacant` replicas.
+    That job has no nodes for the last `vacant` replicas. A shared run has a job array instead, whose tasks wait for
+    `join`. Its observations are of the latest session.
     """
 
     def __init__(self, seed: int, folder: Path, spec: RunSpec, vacant: int = 0) -> None:
@@ -60,11 +62,16 @@ class Cluster:
         self._log: list[Event] = []
         self._log_size = 0
         self._earlier_events = 0  # those of earlier jobs
+        self._sessions: list[list[Event]] = [[]]
+        self._shown_session = -1
 
     # Processes
 
     def submit(self) -> None:
         open_run(self.paths, self.spec)
+        if self.spec.policy.is_shared:
+            self.slurm.submit_array(self.spec.policy.jobs)
+            return
         argv = ["head", f"--run-dir={self.paths.root}", f"--hosts={','.join(self.hosts)}"]
         environ = {"SLURM_JOB_ID": self.slurm.job.id, "HOME": str(self.paths.root.parent)}
         self.batch_script = self._spawn(self.hosts[0], argv, environ)
@@ -80,6 +87,10 @@ class Cluster:
             "SLURMD_NODENAME": hosts[0],
             "HOME": str(self.paths.root.parent),
         }
+        if job.task:
+            environ["SLURM_ARRAY_JOB_ID"], environ["SLURM_ARRAY_TASK_ID"] = job.task.split("_")
+        if job.restarts:
+            environ["SLURM_RESTART_COUNT"] = str(job.restarts)
         self.slurm.run_batch_script(job, self._spawn(hosts[0], ["join", f"--run-dir={self.paths.root}"], environ))
         return job
 
@@ -186,24 +197,54 @@ class Cluster:
         if size != self._log_size:
             self._log_size = size
             self._log = list(commits.expand(read(self.paths.events)))[self._earlier_events :]
-        return self._log
+            self._sessions = _by_session(self._log) if self.spec.policy.is_shared else [self._log]
+        return self._sessions[self._shown_session]
+
+    @property
+    def sessions(self) -> range:
+        self._read_log()
+        return range(len(self._sessions))
+
+    @contextlib.contextmanager
+    def showing(self, session: int) -> Iterator[None]:
+        """Makes `events` and `state` describe an earlier session of a shared run."""
+        self._shown_session = session
+        try:
+            yield
+        finally:
+            self._shown_session = -1
+
+    def all_events(self, kind: Kind, replica: int | None = None, **data) -> list[Event]:
+        """Like `events`, but of all sessions."""
+        self._read_log()
+        return _matching(self._log, kind, replica, data)
 
     def events(self, kind: Kind, replica: int | None = None, **data) -> list[Event]:
         """Returns the logged events of this kind that have these values."""
-        matching = [event for event in self._read_log() if event.kind is kind and replica in (None, event.replica)]
-        return [event for event in matching if data.items() <= event.data.items()]
+        return _matching(self._read_log(), kind, replica, data)
 
     def state(self) -> RunState:
         """Replays the log."""
-        return fold(read(self.paths.events))
+        return fold(self._read_log() if self.spec.policy.is_shared else read(self.paths.events))
 
     def heads(self) -> list[str]:
         """Returns the node of each head so far."""
-        return [event.data["host"] for event in self.events(Kind.HEAD_STARTED)]
+        return [event.data["host"] for event in self.all_events(Kind.HEAD_STARTED)]
+
+    @property
+    def has_run_ended(self) -> bool:
+        """A shared run goes on after a session that has ended for want of jobs."""
+        codes = [event.data["code"] for event in self.events(Kind.RUN_ENDED)]
+        return bool(codes) and not (self.spec.policy.is_shared and codes[0] == EXIT_TRY_AGAIN)
 
     @property
     def is_job_lost(self) -> bool:
-        """Whether the head's node has died just after a preemption had ended the deputy."""
+        """Whether the head's node has died just after a preemption had ended the deputy.
+
+        A shared run may lose its last job in any way.
+        """
+        if self.spec.policy.is_shared:
+            return not self.events(Kind.RUN_ENDED)
         is_cut_short = self.slurm.state == "PREEMPTED" and not self.events(Kind.RUN_ENDED)
         return is_cut_short and self.heads()[-1] in self.network.dead
 
@@ -251,6 +292,16 @@ class Cluster:
         lines = [f"{e.t - UNIX_TIME:9.3f} epoch {e.epoch}: {e.kind} {e.replica} {dict(e.data)}" for e in events]
         ordered = sorted(self.kernel.history + lines, key=lambda line: float(line[:9]))
         return [line.replace(str(self.paths.root), "RUN") for line in ordered]
+
+
+def _matching(events: list[Event], kind: Kind, replica: int | None, data: dict) -> list[Event]:
+    matching = [event for event in events if event.kind is kind and replica in (None, event.replica)]
+    return [event for event in matching if data.items() <= event.data.items()]
+
+
+def _by_session(events: list[Event]) -> list[list[Event]]:
+    starts = [index for index, event in enumerate(events) if event.kind is Kind.RUN_STARTED]
+    return [events[first:end] for first, end in pairwise([0, *starts[1:], len(events)])]
 
 
 @contextlib.contextmanager

@@ -192,6 +192,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (processes.signal_main_thread, lambda pid, number: True),
         (processes.avoid_blocking_vfork, nothing),
         (processes.raise_open_file_limit, nothing),
+        (processes.redirect_output, nothing),
         (stdio.ignore_stdio_errors, nothing),
         (detached.detach_srun, detach_srun),
         (process.watch_if_same, watch_if_same),

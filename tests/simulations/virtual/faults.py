@@ -69,7 +69,7 @@ class Faults:
 
     def strike_now(self, strike: Strike, actor: Process | None = None) -> None:
         """Without an `actor`, the strike must name its node."""
-        if self._cluster.slurm.state == "RUNNING" and not self._cluster.events(Kind.RUN_ENDED):
+        if self._cluster.slurm.state == "RUNNING" and not self._cluster.has_run_ended:
             self._inject(strike, actor)
 
     def _victims(self, role: str, host: str, actor: Process) -> list[Process]:
@@ -121,7 +121,7 @@ class Faults:
             seconds=strike.seconds,
             host=host if endangers_node else "",
             rank=victims[0].environ["RANK"] if role == "rank" else "",
-            isolates_head=kind == "cut" and bool(self._kernel.living("head", host=host)),
+            isolates_head=kind == "cut" and bool(self._kernel.living("head", "controller", host=host)),
         )
         with self._loop.judge.injecting(fault):
             if ends := self._begin(kind, host, victims):

@@ -33,7 +33,7 @@ def check_start(cluster: Cluster, new: Process) -> None:
     if new.role in ("head", "controller"):
         rivals = [other for other in others if other.option("epoch") == new.option("epoch")]
         assert not rivals, f"{new} starts in the epoch of {rivals}"
-    if new.role in ("head", "controller", "deputy"):
+    if new.role in ("head", "controller", "deputy") and not cluster.spec.policy.is_shared:
         assert new.job is cluster.slurm.job, f"{new} starts in {new.job}"
     if new.role == "srun" and new.option("replica"):
         hosts = expand(new.option("nodelist"))
@@ -70,16 +70,25 @@ def check_job_end(cluster: Cluster) -> None:
 
 
 def check_end(cluster: Cluster) -> None:
-    assert len(cluster.events(Kind.RUN_STARTED, relaunched=False)) == 1
+    is_shared = cluster.spec.policy.is_shared
+    assert is_shared or len(cluster.events(Kind.RUN_STARTED, relaunched=False)) == 1
     if not cluster.is_job_lost:
         (ended,) = cluster.events(Kind.RUN_ENDED)
         claim = lease.newest(cluster.paths.lease)
         is_too_late = claim.is_pending and claim.at > ended.t  # from an agent that was cut off, and has started no head
+        is_too_late |= is_shared and not cluster.has_run_ended  # the next job has died before its session began
         assert claim.ended == ended.data["code"] or is_too_late, f"the lease of epoch {claim.epoch} is not released"
-    epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]
+    epochs = [event.epoch for event in cluster.all_events(Kind.HEAD_STARTED)]
     assert epochs == sorted(set(epochs)), f"heads started in the epochs {epochs}"
-    _check_commits(cluster)
-    _check_declared_keys(cluster)
+    for session in cluster.sessions:
+        with cluster.showing(session):
+            _check_commits(cluster)
+            _check_declared_keys(cluster)
+
+
+def is_in_session(cluster: Cluster, rank: Process) -> bool:
+    """Returns whether the rank belongs to the session that `cluster.events` describes."""
+    return not cluster.spec.policy.is_shared or bool(cluster.events(Kind.JOB_JOINED, job=rank.environ[env.JOINED_JOB]))
 
 
 def _check_declared_keys(cluster: Cluster) -> None:
@@ -102,7 +111,7 @@ def _check_commits(cluster: Cluster) -> None:
     finished = Counter()  # a job step that was never logged can share its attempt with the next one
     for pid, steps in cluster.training.commits.items():
         rank = cluster.kernel.processes[pid]
-        if rank.environ["RANK"] == "0":
+        if rank.environ["RANK"] == "0" and is_in_session(cluster, rank):
             commits = [(replica_of(rank), attempt_of(rank), step) for step in steps]
             happened.update(commits)
             finished.update(commits if rank.code == 0 else ())

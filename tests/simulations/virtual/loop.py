@@ -35,6 +35,7 @@ class Loop(asyncio.BaseEventLoop):
         self.process.loops.append(self)
         self.tasks: set[Task] = set()
         self._readers = set()
+        self._signals = set()
         self.set_debug(False)
         self.set_task_factory(Task)
 
@@ -84,6 +85,13 @@ class Loop(asyncio.BaseEventLoop):
 
     def add_signal_handler(self, number: int, callback, *arguments) -> None:
         self.process.handlers[number] = partial(self.post, callback, *arguments)
+        self._signals.add(number)
+
+    def close(self) -> None:
+        """Like the real loop, it gives its signals their default action."""
+        super().close()
+        while self._signals:
+            self.process.handlers.pop(self._signals.pop(), None)
 
     def add_reader(self, handle, callback, *arguments) -> None:
         """Supports sockets, and process handles, which become readable once, when the process exits."""

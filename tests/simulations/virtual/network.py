@@ -167,7 +167,7 @@ class Client(Endpoint):
         self.dial()
 
     def dial(self) -> None:
-        endpoint = self._paths.endpoint.read_text()
+        endpoint = self._paths.endpoint.read_text() if self._paths.endpoint.exists() else ""
         if endpoint != self.endpoint:
             self.endpoint = endpoint
             self.connection = None

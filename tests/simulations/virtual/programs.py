@@ -8,6 +8,7 @@ import errno
 import os
 import subprocess
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -15,16 +16,18 @@ from slurm_ft import env
 from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
 from slurm_ft.core.relaunch import Origin
+from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, RunFailed, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
 from slurm_ft.join import guard as join_guard
-from slurm_ft.join import stay
+from slurm_ft.join import heir as join_heir
+from slurm_ft.join import shared, stay
 from slurm_ft.keeper import respawn, server
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.takeover import requeue_headless, take_over
 from slurm_ft.train.runtime import progress
-from slurm_ft.util.files import write_atomic
+from slurm_ft.util.files import read_json, write_atomic
 from slurm_ft.wire.protocol import DEPUTY_PREFIX
 from tests.simulations.virtual.kernel import Process, sleep, wait_until
 
@@ -33,6 +36,7 @@ ROLES = {
     "slurm_ft.controller.lighthouse.server": "lighthouse",
     "slurm_ft.controller.main": "controller",
     "slurm_ft.join.guard": "guard",
+    "slurm_ft.join.heir": "heir",
     "slurm_ft.keeper.server": "respawner",
     "slurm_ft.submit.takeover": "head",
 }
@@ -85,7 +89,12 @@ def head(process: Process) -> int:
 
 
 def join(process: Process) -> int:
+    """In a task of a job array, it is `slurm-ft run --jobs N`."""
     paths = RunPaths(_options(process).run_dir)
+    if process.job.task:
+        spec = RunSpec.from_json(read_json(paths.spec))
+        location = HeadLocation(process.job.id, process.job.allocated, process.host, process.host)
+        return shared.take_part(paths, spec, location, lambda has_session: nullcontext())
     try:
         stay.join(stay.JoinRequest(lambda: paths))
     except UsageError as error:
@@ -97,6 +106,11 @@ def join(process: Process) -> int:
 def guard(process: Process) -> None:
     _options(process)
     join_guard.guard(*process.argv[3:])
+
+
+def heir(process: Process) -> None:
+    _options(process)
+    join_heir.inherit(*process.argv[3:])
 
 
 def controller(process: Process) -> int:

@@ -24,6 +24,9 @@ KILL_WAIT = 30.0
 UNREACHABLE = "Unable to contact slurm controller (connect failure)"
 REQUESTS = {"scancel": 5}
 """The RPCs of a command, unless they are two."""
+QUEUED = ("PENDING", "REQUEUED", "PREEMPTED", "NODE_FAIL")
+"""The states after which a task of a job array starts again."""
+DEPENDENT_JOB = 99
 
 
 @dataclass(eq=False)
@@ -45,6 +48,9 @@ class Job:
         may_requeue: Whether it says so when asked. The requeued job stays in the queue, unless a story starts it.
         signals_all: Whether its end sends SIGTERM to all processes, and not only to the script and the tasks.
         grace_ends: A Unix time, once it is preempted.
+        task: Its ID in a job array, such as `7_1`.
+        restarts: How often it was requeued before.
+        was_dequeued: Whether it was cancelled while it waited for its next start.
     """
 
     id: str
@@ -58,16 +64,27 @@ class Job:
     grace_ends: float | None = None
     script: Process | None = None
     steps: list[Step] = field(default_factory=list)
+    task: str = ""
+    restarts: int = 0
+    ended_at: float | None = None
+    was_dequeued: bool = False
 
     def __post_init__(self) -> None:
         self.hosts = list(self.allocated)
 
     def __repr__(self) -> str:
-        return f"job {self.id}"
+        return f"job {self.task or self.id}"
+
+    @property
+    def is_queued(self) -> bool:
+        return bool(self.task) and self.state in QUEUED and not self.was_dequeued
 
 
 class Slurm:
-    """`job` is that of the run's head. `srun_fault` may replace a start of srun: it returns an exit code, or None."""
+    """`job` is that of the run's head. `srun_fault` may replace a start of srun: it returns an exit code, or None.
+
+    After `submit_array`, `job` has only the array's ID, and another job waits for the array with `dependency`.
+    """
 
     def __init__(self, network: Network, hosts: list[str], spawn: Callable[..., Process]) -> None:
         self._network = network
@@ -76,6 +93,7 @@ class Slurm:
         self._ids = itertools.count(FIRST_JOB)
         self.jobs: dict[str, Job] = {}  # the latest start of each
         self.job = self.start_job(hosts)
+        self.dependency = ""
         self.is_up = True
         self.query_delay = 0.0  # seconds until it says that a job is preempted
         self.detached: set[int] = set()  # srun clients whose watchdog was killed
@@ -124,7 +142,14 @@ class Slurm:
 
     @property
     def state(self) -> str:
-        return self.job.state
+        """A job array counts as running while one of its tasks runs or waits."""
+        if not self.tasks:
+            return self.job.state
+        return "RUNNING" if self.running or any(job.is_queued for job in self.tasks) else "COMPLETED"
+
+    @property
+    def tasks(self) -> list[Job]:
+        return [job for job in self.jobs.values() if job.task]
 
     @property
     def running(self) -> list[Job]:
@@ -137,6 +162,16 @@ class Slurm:
             self._kernel.after(job.time_limit, partial(self.end_job, job, "TIMEOUT"))
         return job
 
+    def submit_array(self, size: int) -> None:
+        """Queues the tasks. As in Slurm, the last has the ID of the array."""
+        array = self.job.id
+        ids = [*(str(next(self._ids)) for _ in range(size - 1)), array]
+        self.jobs = {id: Job(id, (), 0.0, state="PENDING", task=f"{array}_{index}") for index, id in enumerate(ids)}
+        self.dependency = f"afterok:{array}_*(unfulfilled)"
+
+    def _find(self, name: str) -> Job:
+        return next((job for job in self.tasks if job.task == name), None) or self.jobs[name]
+
     def processes_of(self, job: Job) -> list[Process]:
         return [process for process in self._kernel.living() if process.job is job]
 
@@ -145,6 +180,8 @@ class Slurm:
             if script.host in self._network.dead:  # a reboot does not make up for that
                 return
             state = "FAILED" if script.code else "COMPLETED"
+            if job.task and job.grace_ends:  # PreemptMode applies also to a job that exits within its grace time
+                state = "PREEMPTED"
             self._when(partial(self._answers, script.host), partial(self.end_job, job, state))
 
         job.script = script
@@ -155,6 +192,7 @@ class Slurm:
         if job.state != "RUNNING":
             return
         job.state = state
+        job.ended_at = self._kernel.now
         self._kernel.trace(f"{job} is {state}")
         if job is self.job:
             self.on_job_end()
@@ -274,7 +312,7 @@ class Slurm:
         if not self._connect(client):
             client.write(f"{program}: error: {UNREACHABLE}")
             return 1
-        job = self.jobs[client.option("jobs", client.job.id)]
+        job = self._find(client.option("jobs", client.job.id))
         if program == "scancel":
             self._scancel(arguments[-1], client.option("signal"))
         elif program == "sinfo":
@@ -282,14 +320,19 @@ class Slurm:
         elif arguments == ["show", "config"]:
             client.write(f"SlurmctldParameters     = {'rl_enable' if self.has_rate_limit else '(null)'}")
         elif arguments[0] == "requeue":
-            self.end_job(self.jobs[arguments[1]], "REQUEUED")
+            self.end_job(self._find(arguments[1]), "REQUEUED")
+        elif arguments[:2] == ["update", f"JobId={DEPENDENT_JOB}"]:
+            self.dependency = arguments[2].removeprefix("Dependency=")
         elif arguments[-1].startswith("--format=%D|") or "--json" in arguments:  # excluded nodes, or the JSON plugin
             return 1
         elif "--steps" in arguments:
             for step in filter(partial(self._is_listed, job), job.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")
         elif "--states=PENDING" in arguments:
-            pass  # no job depends on this one
+            client.write(f"{DEPENDENT_JOB}|{self.dependency}")
+        elif f"--Format={rows.QUEUE_FORMAT}" in arguments:
+            for task in self.tasks:
+                client.write(f"{task.id}|{task.task}|{self._shown_state(task)}|{_shown_restarts(task)}|N/A|None|")
         elif "--format=%L|%k" in arguments:
             client.write("UNLIMITED|(null)")
         elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:
@@ -303,17 +346,37 @@ class Slurm:
 
     def _describe(self, job: Job) -> str:
         nodes = f"{len(job.hosts)}|{compress(job.hosts)}"
-        state = "COMPLETING" if job.state == "REQUEUED" else job.state
         times = "UNLIMITED|UNLIMITED"
         if job.time_limit is not None:
             left = max(0, math.floor(job.started + job.time_limit - self._kernel.now))
             times = "|".join(f"{seconds // 60}:{seconds % 60:02d}" for seconds in (job.time_limit, left))
-        return f"{job.id}|{job.id}|{state}|None|{nodes}|{times}|0|{job.may_requeue:d}|0:0|"
+        requeues = f"{_shown_restarts(job)}|{job.may_requeue:d}"
+        return f"{job.id}|{job.task or job.id}|{self._shown_state(job)}|None|{nodes}|{times}|{requeues}|0:0|"
+
+    def _shown_state(self, job: Job) -> str:
+        if job.was_dequeued:
+            return "CANCELLED"
+        if job.is_queued:
+            return "COMPLETING" if self.processes_of(job) else "PENDING"
+        return "COMPLETING" if job.state == "REQUEUED" else job.state
+
+    def cancel(self, job: Job) -> None:
+        if job.is_queued:
+            self._kernel.trace(f"{job} leaves the queue")
+            job.was_dequeued = True
+        self.end_job(job, "CANCELLED")
 
     def _scancel(self, target: str, signal_name: str | None) -> None:
-        job = self.jobs[target.partition(".")[0]]
-        if target == job.id:
-            self.end_job(job, "CANCELLED")
+        job = self._find(target.partition(".")[0])
+        is_whole_array = target == self.job.id and bool(self.tasks)
+        if target in (job.id, job.task):
+            for each in self.tasks if is_whole_array else [job]:
+                self.cancel(each)
         for step in job.steps:
             if step.id == target:
                 self._signal_step(step, signal.Signals[f"SIG{signal_name}"])
+
+
+def _shown_restarts(job: Job) -> int:
+    """Slurm counts a requeue at once."""
+    return job.restarts + (job.is_queued and job.state != "PENDING")

@@ -14,11 +14,13 @@ class Faults(faults.Faults):
 
     def _inject(self, strike, actor):
         if strike.host == "head":
-            strike = strike._replace(host=self._cluster.heads()[-1])
+            strike = strike._replace(host=(self._cluster.heads() or [actor.host])[-1])
         super()._inject(strike, actor)
 
     def _is_survivable(self, kind, victims):
         """Once all agents have exited, the controller ends its deputy, so nobody could replace a lost head."""
+        if self._cluster.spec.policy.is_shared:
+            return True
         agents = [agent for agent in self._kernel.living("agent") if agent.job is self._cluster.slurm.job]
         has_only_head = not agents and bool(self._loop.judge.attempts)
         return not (kind == "kill node" and has_only_head) and super()._is_survivable(kind, victims)

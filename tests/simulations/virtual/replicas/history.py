@@ -33,7 +33,8 @@ UNTRAINED = State(0, None, None)
 class Attempt:
     """One start of a replica."""
 
-    def __init__(self, ranks):
+    def __init__(self, ranks, session):
+        self.session = session
         self.replica = replica_of(ranks.members[0])
         self.number = attempt_of(ranks.members[0])
         self.processes = list(ranks.members.values())

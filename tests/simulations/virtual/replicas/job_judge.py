@@ -53,15 +53,20 @@ class JobJudge:
 
     def _check_calm_run(self, code):
         """Arrivals and announced leaves cost no failure, restart, node, vote or step."""
-        cluster = self._cluster
         assert code == 0, f"a run without a fault exits with {code}"
-        state = cluster.state()
+        self._check_no_failure()
+        steps = sorted(state.step for state in self._judge.committed_at)
+        assert steps == list(range(self._training.script.steps + 1)), f"steps were repeated: {steps}"
+        self._check_votes()
+
+    def _check_no_failure(self):
+        state = self._cluster.state()
         for replica in state.replicas:
             assert not replica.failures, f"replica {replica.id} has failed: {replica.failure}"
             assert not replica.restarts, f"replica {replica.id} has used its restart budget"
         assert not state.bad_hosts, f"the run blames {state.bad_hosts}"
-        steps = sorted(state.step for state in self._judge.committed_at)
-        assert steps == list(range(self._training.script.steps + 1)), f"steps were repeated: {steps}"
+
+    def _check_votes(self):
         for attempt in self._judge.attempts.values():
             votes = attempt.witnesses[0].votes
             since_first_commit = votes[votes.index(True) :] if True in votes else []

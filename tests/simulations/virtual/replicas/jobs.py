@@ -33,6 +33,7 @@ class Visit(NamedTuple):
         returns: Whether it may be requeued, and then starts once more.
         survives_nodes: Whether it has `--no-kill`.
         seconds: How long a `cut` lasts.
+        then: In a job array, the start that follows a requeue.
     """
 
     nodes: int = 1
@@ -43,6 +44,7 @@ class Visit(NamedTuple):
     returns: bool = False
     survives_nodes: bool = False
     seconds: float = 15.0
+    then: "Visit | None" = None
 
 
 class Queue:
@@ -63,7 +65,10 @@ class Queue:
         self.endings = {}
         self._strike = self._kernel.on_mark
         self._kernel.on_mark = self._on_mark
-        for visit in training.script.visits:
+        self._submit(training.script.visits)
+
+    def _submit(self, visits):
+        for visit in visits:
             self._at(visit.arrives, partial(self._start, visit))
 
     def _at(self, moment, action):
@@ -77,6 +82,9 @@ class Queue:
         faults = len(self._training.judge.faults)
         anchors = {mark, FAULT} if faults > self._known_faults else {mark}
         self._known_faults = faults
+        self._reach(anchors)
+
+    def _reach(self, anchors):
         for moment, action in [each for each in self._awaited if each[0].anchor in anchors]:
             self._awaited.remove((moment, action))
             self._kernel.after(moment.seconds, action)
@@ -125,7 +133,7 @@ class Queue:
     # Endings
 
     def _end(self, visit, job):
-        if job.state != "RUNNING" or self._cluster.events(Kind.RUN_ENDED):
+        if job.state != "RUNNING" or self._cluster.has_run_ended:
             return
         self._kernel.trace(f"ENDING: {visit.ending} of {job}")
         self.endings[job] = visit.ending
@@ -137,10 +145,10 @@ class Queue:
     def _announce(self, ending, job):
         cluster = self._cluster
         match ending:
-            case "warning":
+            case "warning" if signal.SIGUSR2 in job.script.handlers or not job.task:
                 job.script.signal(signal.SIGUSR2)
             case "leave":
-                for event in cluster.events(Kind.JOB_JOINED, job_id=job.id)[-1:]:
+                for event in cluster.all_events(Kind.JOB_JOINED, job_id=job.id)[-1:]:
                     cluster.paths.leave_request(event.data["job"]).touch()
             case "grace":
                 self._slurm.preempt(cluster.now + GRACE_SECONDS, job)

@@ -72,6 +72,9 @@ class Judge:
                     attempt.has_finished = False
                     attempt.was_killed = True
 
+    def has_killed(self, process):
+        return process in self._killed
+
     def was_struck(self, attempt):
         return not self._killed.isdisjoint(attempt.processes)
 
@@ -82,7 +85,7 @@ class Judge:
         return host in attempt.hosts and host not in reported
 
     def started(self, witness):
-        attempt = self.attempts.setdefault(witness.ranks, Attempt(witness.ranks))
+        attempt = self.attempts.setdefault(witness.ranks, Attempt(witness.ranks, self.cluster.sessions[-1]))
         attempt.witnesses.append(witness)
         witness.process.on_exit.append(partial(self._on_exit, attempt, witness.process))
 
@@ -256,7 +259,8 @@ class Judge:
             if attempt.was_killed or self._has_lost_to_rival(attempt.state):  # a kill may follow its first exit
                 continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
-            self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
+            with self.cluster.showing(attempt.session):
+                self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
         final = self.training.model
         if code == 0:
             assert final is not None, "the run exits with code 0, and has no final model"
@@ -276,6 +280,8 @@ class Judge:
 
     def _explains(self, code):
         """Returns whether the faults are a reason for this exit code."""
+        if self.training.script.is_shared and code == EXIT_TRY_AGAIN:  # array_judge.py checks why no job is left
+            return True
         kinds = {fault.kind for fault in self.faults}
         has_dead_link = any("link" in kind for kind in kinds)
         if (

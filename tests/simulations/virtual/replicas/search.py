@@ -4,7 +4,8 @@
 
 It prints each violation (judge.py) with its seed, and exits with 1 if there is one. It also counts the runs that have
 needed each exemption (exemptions.py). To see what has happened in a run, pass its seed, the count 1 and --story.
-Seeds from 1,000,000 to 1,999,999 also draw jobs that join and leave (jobs.py, job_judge.py).
+Seeds from 1,000,000 to 1,999,999 also draw jobs that join and leave (jobs.py, job_judge.py). Those from 2,000,000 to
+2,999,999 draw a job array that shares the run (arrays.py, array_judge.py).
 """
 
 import argparse
@@ -17,6 +18,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from tests.simulations.virtual.faults import Strike
+from tests.simulations.virtual.replicas.array_judge import ArrayJudge
+from tests.simulations.virtual.replicas.arrays import ENDING, NEW_HEAD, ArrayQueue
 from tests.simulations.virtual.replicas.faults import Faults
 from tests.simulations.virtual.replicas.job_judge import JobJudge
 from tests.simulations.virtual.replicas.jobs import ABRUPT, ANNOUNCED, FAULT, Moment, Queue, Visit
@@ -25,6 +28,8 @@ from tests.simulations.virtual.replicas.loops import LOOPS
 from tests.simulations.virtual.replicas.training import FOR_GOOD, OUTAGE_TIMEOUT, Delay, Script, replicating
 
 SEEDS_WITH_JOBS = range(1_000_000, 2_000_000)
+SEEDS_WITH_ARRAYS = range(2_000_000, 3_000_000)
+MAX_ARRAY_NODES = 8
 HANG_PERIOD = 7
 LINK_PERIOD = 17
 HEALTHY_PERIOD = 6
@@ -59,6 +64,8 @@ def plan_of(seed):
     plan = draw(seed)
     if seed in SEEDS_WITH_JOBS:
         return with_jobs(seed, plan)
+    if seed in SEEDS_WITH_ARRAYS:
+        return with_array(seed, plan)
     if seed % HANG_PERIOD == 0:
         return with_hangs(seed, plan)
     if seed % LINK_PERIOD == 0:
@@ -234,6 +241,74 @@ def _draw_moment(rng, script, has_faults):
     return rng.choice(moments + [Moment(FAULT, 20.0 * rng.random() ** 2)] * has_faults)
 
 
+def with_array(seed, plan):
+    """Returns a training that two to four jobs share. Two in five of these have no fault."""
+    rng = random.Random(f"array {seed}")
+    has_faults = rng.random() < 0.6
+    jobs = rng.choice([2, 2, 2, 3, 3, 4])
+    nodes = rng.choice([1, 1, 2])
+    replicas_per_job = rng.choice([1, 1, 2]) if 2 * jobs * nodes <= MAX_ARRAY_NODES else 1
+    script = replace(
+        plan.script,
+        is_shared=True,
+        replicas=jobs * replicas_per_job,
+        vacant=jobs * replicas_per_job,
+        nodes=nodes,
+        spares=0,
+        min_replicas=rng.choice([1, 1, replicas_per_job]),
+        steps=rng.choice([12, 20, 30]),
+        step_seconds=0.7 if plan.script.has_intervals else rng.choice([1.5, 2.2]),
+        time_limit=rng.choice([None, rng.randint(60, 90)]),
+        delays=(),
+    )
+    spread = rng.choice([0.0, 0.0, 3.0, 40.0, 100.0])
+    visits = []
+    for index in range(jobs):
+        first = _draw_task(rng, script, nodes * replicas_per_job, has_faults)
+        second = _draw_task(rng, script, first.nodes, has_faults)
+        if index == 0 or rng.random() < 0.7:
+            first = first._replace(arrives=Moment("", rng.uniform(0.0, spread) if index else 0.0))
+        if index and rng.random() < 0.2:  # Slurm preempts them together
+            first = first._replace(ending=visits[0].ending, ends=visits[0].ends)
+        visits.append(first._replace(then=second if rng.random() < 0.4 else second._replace(ending="")))
+    strikes = [_draw_strike_in_array(rng, script) for _ in range(rng.choice([0, 1, 1, 2]) if has_faults else 0)]
+    return Plan(replace(script, visits=tuple(visits)), strikes)
+
+
+def _draw_task(rng, script, nodes, has_faults):
+    endings = ["", "", *(kind for kind in ANNOUNCED if kind != "time-limit"), *(ABRUPT if has_faults else ())]
+    arrivals = [Moment("", rng.uniform(0.0, 5.0)), _draw_moment_in_array(rng, script, has_faults)]
+    return Visit(
+        nodes=nodes,
+        arrives=rng.choice(arrivals),
+        ending=rng.choice(endings),
+        ends=_draw_moment_in_array(rng, script, has_faults),
+        reuses_nodes=rng.random() < 0.6,
+        survives_nodes=rng.random() < 0.8,
+        seconds=rng.choice([7.0, 15.0, 45.0]),
+    )
+
+
+def _draw_moment_in_array(rng, script, has_faults):
+    brief = Moment(rng.choice([ENDING, ENDING, NEW_HEAD, "writes a checkpoint"]), 8.0 * rng.random() ** 2)
+    step = Moment(f"begins step {rng.randint(3, script.steps)}", rng.uniform(0.0, 2.0))
+    return rng.choice([brief, step, _draw_moment(rng, script, has_faults)])
+
+
+def _draw_strike_in_array(rng, script):
+    """Favors the loss of the head. Nodes are not known in advance, so the others strike the node that acts."""
+    step = f"begins step {rng.randint(3, script.steps)}"
+    anchor = rng.choice([step, step, "is being healed", "writes a checkpoint", ENDING, NEW_HEAD, "has trained"])
+    strike = _draw_strike(rng, script, anchor)._replace(host="")
+    if rng.random() < 0.4:
+        return strike._replace(
+            kind=rng.choice(["kill node", "kill job", "cut", "freeze node"]),
+            host="head",
+            seconds=rng.choice([7.0, 15.0, 45.0]),
+        )
+    return strike
+
+
 def draw_faults(seed):
     """Returns a plan with fast steps, whose faults gather around one of them."""
     rng = random.Random(seed)
@@ -287,8 +362,8 @@ def play(seed, plan, tells_story=False):
     with replicating(seed, plan.script) as training:
         cluster = training.cluster
         training.faults = Faults(training, plan.strikes)
-        training.queue = Queue(training)
-        job_judge = JobJudge(training)
+        training.queue = ArrayQueue(training) if plan.script.is_shared else Queue(training)
+        job_judge = ArrayJudge(training) if plan.script.is_shared else JobJudge(training)
         while cluster.slurm.state == "RUNNING":
             cluster.wait(1.0)
             training.judge.check_progress()

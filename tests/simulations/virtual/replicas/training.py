@@ -114,6 +114,8 @@ class Script:
         on_sigterm: How its own handler of SIGTERM ends it after the step: by "exit" with code 0, or by a "break" out
             of `optimizer.steps`.
         visits: The jobs that join the run.
+        is_shared: Whether the `visits` are the tasks of a job array, and no job owns the run. All replicas are vacant.
+        time_limit: That of those tasks.
     """
 
     replicas: int = 3
@@ -155,6 +157,8 @@ class Script:
     corruptions: tuple[Corruption, ...] = ()
     delays: tuple[Delay, ...] = ()
     visits: tuple[Visit, ...] = ()
+    is_shared: bool = False
+    time_limit: int | None = None
 
     @property
     def has_own_manager(self):
@@ -189,6 +193,8 @@ class Script:
             policy = Policy(min_replicas=self.min_replicas)
         if self.save_within:
             policy = replace(policy, save_within=self.save_within, save_within_given=True)
+        if self.is_shared:
+            policy = replace(policy, jobs=len(self.visits), varying_batch=True)
         return RunSpec("story", replica, self.replicas, self.spares, policy=policy)
 
 

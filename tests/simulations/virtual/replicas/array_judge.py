@@ -1,0 +1,123 @@
+"""Checks a run that the tasks of a job array share. The rules of judge.py apply besides."""
+
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from tests.simulations.virtual.kernel import UNIX_TIME
+from tests.simulations.virtual.replicas.job_judge import LOCAL_KILLS, JobJudge
+from tests.simulations.virtual.replicas.lighthouse import runs
+from tests.simulations.virtual.slurm import QUEUED
+
+FINAL_ENDINGS = ("leave", "cancel", "cancel all")
+"""Those by which the user ends a task for good."""
+MAX_RIVALRY = 8.0
+"""Seconds after which a deposed controller that runs must have noticed that."""
+MAX_RESTARTS = 12
+
+
+class ArrayJudge(JobJudge):
+    def __init__(self, training):
+        super().__init__(training)
+        self._one_head_at = 0.0
+
+    def check_progress(self):
+        super().check_progress()
+        kernel = self._cluster.kernel
+        controllers = list(filter(runs, kernel.living("controller")))
+        if len(controllers) < 2:
+            self._one_head_at = kernel.now
+        assert kernel.now - self._one_head_at < MAX_RIVALRY, f"the run has two heads: {controllers}"
+        for job in self._cluster.slurm.tasks:
+            assert job.restarts < MAX_RESTARTS, f"{job} is requeued without end"
+
+    def check_end(self, code):
+        self._check_exit_codes(code)
+        self._check_lost_tasks()
+        self._check_resumes()
+        self._check_bystanders()
+        if not self._judge.faults:
+            self._check_calm_run(code)
+
+    def _check_exit_codes(self, code):
+        """The script of one job continues after a finished training, and dependent jobs wait for that job."""
+        winners = [job for job in self._training.queue.started if job.script.code == 0]
+        assert len(winners) <= (code == 0), f"{winners} exit with 0, and the run with {code}"
+        if code != 0:
+            return
+        if not winners:
+            assert self._has_lost_last_script(), "the training has finished, but no job exits with 0"
+            return
+        dependency = self._cluster.slurm.dependency
+        is_unreachable = self._cluster.was_just_isolated(winners[0].allocated[0])
+        assert dependency == f"afterok:{winners[0].task}" or is_unreachable, f"the next job waits for {dependency}"
+
+    def _has_lost_last_script(self):
+        """Returns whether the head that has ended the run was that of a heir, whose job has no script any more."""
+        head = self._cluster.kernel.processes[self._cluster.events(Kind.HEAD_STARTED)[-1].data["pid"]]
+        return head.job.allocated[0] not in head.job.hosts
+
+    def _check_lost_tasks(self):
+        """Until the run has ended for good, only the user or a kill keeps a task from returning."""
+        cluster = self._cluster
+        ended = cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME if cluster.has_run_ended else cluster.kernel.now
+        for job in cluster.slurm.tasks:
+            if job.ended_at is None or job.ended_at >= ended or job.state in QUEUED:
+                continue
+            is_wanted = self._training.queue.endings.get(job) in FINAL_ENDINGS
+            was_killed = self._judge.has_killed(job.script) and job.script.host not in self._dead_nodes()
+            assert is_wanted or was_killed, f"{job} is {job.state} before the end of the run, and does not return"
+
+    def _dead_nodes(self):
+        return {fault.host for fault in self._judge.faults if fault.kind == "kill node"}
+
+    def _check_resumes(self):
+        """No session trains a step again that is in a checkpoint of an earlier one."""
+        cluster = self._cluster
+        saved = 0
+        for session in cluster.sessions:
+            with cluster.showing(session):
+                steps = [event.data["step"] for event in cluster.events(Kind.COMMIT, committed=True)]
+                assert min(steps, default=saved) >= saved, f"session {session} does not resume from step {saved}"
+                checkpoints = cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
+                saved = max([saved, *(event.data["step"] for event in checkpoints if not event.data.get("final"))])
+
+    def _check_bystanders(self):
+        """No replica restarts that has had no fault, and whose job stays, wherever the head moves."""
+        if not LOCAL_KILLS.issuperset(fault.kind for fault in self._judge.faults):
+            return
+        for attempt in self._judge.attempts.values():
+            with self._cluster.showing(attempt.session):
+                assert self._may_have_ended(attempt), f"{attempt} is healthy, but has ended at {attempt.ended_at:.1f}"
+
+    def _may_have_ended(self, attempt):
+        events = self._cluster.events
+        job = attempt.processes[0].job
+        ends = [*events(Kind.STOP_REQUESTED), *events(Kind.RANK_DONE), *events(Kind.RUN_ENDED)]
+        has_stayed = attempt.has_finished or any(attempt.ended_at >= event.t - UNIX_TIME for event in ends)
+        has_lost_node = not self._dead_nodes().isdisjoint(job.allocated)
+        is_near_limit = job.time_limit is not None and attempt.ended_at >= job.started + job.time_limit / 2 - 1
+        has_cause = self._judge.was_struck(attempt) or job in self._training.queue.endings
+        was_healing = not attempt.committed_at  # its donor may have gone, and it then loads the checkpoint
+        return has_stayed or has_lost_node or is_near_limit or has_cause or was_healing
+
+    def _check_calm_run(self, code):
+        """Announced leaves cost no failure, restart, node, vote or step, also if no job stays."""
+        cluster = self._cluster
+        assert code in (0, EXIT_TRY_AGAIN), f"a run without a fault exits with {code}"
+        for job in self._training.queue.started:
+            assert job.state != "TIMEOUT", f"{job} has not left before its time limit"
+        for session in cluster.sessions:
+            with cluster.showing(session):
+                self._check_no_failure()
+                self._check_stop()
+        steps = [state.step for state in self._judge.committed_at]
+        is_excused = "trained_after_stop" in self._judge.exempted
+        assert len(set(steps)) == len(steps) or is_excused, f"steps were repeated: {steps}"
+        self._check_votes()
+
+    def _check_stop(self):
+        """Jobs that leave together write one checkpoint."""
+        stops = self._cluster.events(Kind.STOP_REQUESTED)
+        if stops and not self._training.script.save_every:
+            written = self._cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
+            steps = [event.data["step"] for event in written if event.t > stops[0].t and not event.data.get("final")]
+            assert len(steps) <= 1, f"a stop writes the checkpoints of the steps {steps}"

@@ -35,6 +35,7 @@ nav:
       - presets.md
   - Run:
       - jobs.md
+      - several-jobs.md
       - joining.md
       - submitit.md
       - checkpoints.md

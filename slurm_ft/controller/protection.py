@@ -191,6 +191,7 @@ class ProtectionTracker:
             may_be_temporary=not has_lasting_checkpoint and bool(self._temporary_outputs()),
             is_jit_temporary=bool(spec.replica.jit_dir) and self._backend.is_temporary(spec.replica.jit_dir),
             is_titan=spec.replica.command[:1] == ("titan",),
+            is_shared=spec.policy.is_shared,
         )
 
     def _ranks(self, replica: int) -> int:

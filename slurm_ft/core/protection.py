@@ -79,6 +79,7 @@ class Setup:
         may_be_temporary: Its `StateDescription.folder` is such a place, and no checkpoint has reached a volume yet.
         is_jit_temporary: `jit_dir` is such a place.
         is_titan: Whether the program is `titan`, which declares its whole state itself.
+        is_shared: Whether the run has `--jobs`, whose absent replicas return by themselves.
     """
 
     replicas: int = 1
@@ -97,6 +98,7 @@ class Setup:
     may_be_temporary: bool = False
     is_jit_temporary: bool = False
     is_titan: bool = False
+    is_shared: bool = False
 
 
 class LostWork(IntEnum):
@@ -142,6 +144,7 @@ class Statement:
     causes: tuple[str, ...]
     delay: str | None
     has_own_code: bool = True
+    lost_job: str = "a lost job"
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -170,13 +173,14 @@ class Statement:
         return f"{subject} one model" if self.models == 1 else f"{subject} {self.models} separate models"
 
     def _costs(self) -> str:
+        job = self.lost_job
         if self.rank == self.job:
-            return f"A failed rank, a failed node or a lost job costs {self.job.text}"
+            return f"A failed rank, a failed node or {job} costs {self.job.text}"
         if self.rank.text == self.node.text:
-            return f"A failed rank or node costs {self.rank.text}; a lost job costs {self.job.text}"
+            return f"A failed rank or node costs {self.rank.text}; {job} costs {self.job.text}"
         if self.node == self.job:
-            return f"A failed rank costs {self.rank.text}; a failed node or a lost job costs {self.job.text}"
-        return f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}; a lost job, {self.job.text}"
+            return f"A failed rank costs {self.rank.text}; a failed node or {job} costs {self.job.text}"
+        return f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}; {job}, {self.job.text}"
 
     def lines(self) -> list[str]:
         """Returns the statement as text: a summary, and then any advice."""
@@ -246,6 +250,7 @@ def _assess(state: StateDescription, setup: Setup) -> Statement:
         causes=causes,
         delay=_spare_advice(state, setup),
         has_own_code=not setup.is_titan,
+        lost_job="the loss of all running jobs" if setup.is_shared else "a lost job",
     )
 
 
@@ -364,7 +369,7 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str | No
         remedy = "sync more often" if in_memory else use_keeper
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
-        return "no other replica is left to heal from (add a job with `slurm-ft join`)"
+        return None if setup.is_shared else "no other replica is left to heal from (add a job with `slurm-ft join`)"
     if state.peers:
         return "a single replica has no peer to heal from (use --replicas 2)"
     if state.jit and setup.ranks > 1:
@@ -414,7 +419,7 @@ def _spare_advice(state: StateDescription, setup: Setup) -> str | None:
     """Explains why a failed node would stop the training, if it would."""
     remaining = setup.replicas - setup.absent - 1
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
-    if setup.spares or trains_on:
+    if setup.spares or trains_on or setup.is_shared:
         return None
     remedy = "add --spares 1 if a wait in the queue costs more than an idle node"
     if setup.requested_spares:

@@ -30,7 +30,7 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
     options = {**script_options, **sbatch_lines.options_from_environ(environ)}
     if "SLURM_OPEN_MODE" in environ:
         options["open-mode"] = environ["SLURM_OPEN_MODE"]
-    has_timer = "signal" in script_options
+    has_timer = "signal" in script_options or policy.is_shared  # its jobs always watch their limits
     needs_signal = not has_timer and _has_time_limit(options, environ)
     # Slurm shows some options only in its accounting. That query is saved for the jobs that need it.
     needs_query = needs_signal or (nodes > 1 and _lacking(options, script, nodes, policy))

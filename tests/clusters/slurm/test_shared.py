@@ -14,15 +14,15 @@ joined_run = driver.joined_run  # the fixture
 
 SCRIPT = """\
 #!/bin/bash
-#SBATCH --exclusive --time=1:00:00 --partition=low --output=%A_%a.log
-slurm-ft run --run-dir run --replicas {replicas} {program} || exit
+#SBATCH --nodes={nodes} --exclusive --time=1:00:00 --partition=low --output=%A_%a.log
+slurm-ft run --run-dir run --replicas {nodes} {program} || exit
 echo "$SLURM_ARRAY_TASK_ID" >> after_training
 """
 
 
 def submit(run, nodes):
-    (run.folder / "train.sh").write_text(SCRIPT.format(replicas=nodes, program=LOOP))
-    return run.call("slurm-ft", "submit", "--parsable", "--local-run-dir", "--jobs=2", f"--nodes={nodes}", "train.sh")
+    (run.folder / "train.sh").write_text(SCRIPT.format(nodes=nodes, program=LOOP))
+    return run.call("slurm-ft", "submit", "--parsable", "--local-run-dir", "--jobs=2", "train.sh")
 
 
 def head_of(run):
@@ -47,7 +47,7 @@ def test_a_run_outlives_each_of_its_jobs(joined_run):
     second, node, second_replica = head_of(run)
     assert second != first
     assert len(run.events(Kind.RANKS_STARTED, second_replica)) == 1
-    assert not run.failures_since(0)
+    assert not run.events(Kind.SURVIVORS_TOLD)
 
     run.cluster.kill_host(node)
     run.until(Kind.ADOPTED, count=2)
@@ -81,7 +81,7 @@ def test_jobs_that_end_together_save_once(joined_run):
     run.until(Kind.ADOPTED)
     finish_loop(run)
     run.has_left_no_job()
-    assert not run.failures_since(0)
+    assert len(run.events(Kind.RANKS_STARTED)) == 4
 
 
 def test_the_only_job_saves_after_the_loss_of_its_first_node(joined_run):

@@ -43,6 +43,7 @@ SNAPSHOT = "since_snapshot"
         (TORCHFT, replace(REPLICAS, min_replicas=3), ["nothing", "nothing", "unknown"], "--spares 1"),
         (replace(TORCHFT, min_replicas=3), REPLICAS, ["nothing", "nothing", "unknown"], "--spares 1"),
         (TORCHFT, replace(REPLICAS, absent=2), ["unknown"] * 3, "no other replica is left"),
+        (replace(TORCHFT, resumes=True), replace(REPLICAS, absent=2, is_shared=True), [CHECKPOINT] * 3, ""),
         (TORCHFT, Setup(), ["unknown"] * 3, "--replicas 2"),
         (DILOCO, REPLICAS, ["since_sync", "since_sync", "unknown"], "--keeper live"),
         (replace(DILOCO, live=True), REPLICAS, ["nothing", "since_sync", "unknown"], "sync more often"),

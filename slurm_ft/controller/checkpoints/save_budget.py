@@ -103,7 +103,8 @@ class SaveBudget:
         size_files = paths.state_bytes, paths.sharded_save_bytes
         if self.spec.policy.is_shared:
             with contextlib.suppress(OSError):
-                self.earlier_seconds = await files.do(partial(read_number, paths.save_seconds)) or 0.0
+                earlier = await files.do(partial(read_number, paths.save_seconds))
+                self.earlier_seconds = earlier or 0.0
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
                 state_bytes, save_bytes = await files.do(lambda: [read_number(file) for file in size_files])

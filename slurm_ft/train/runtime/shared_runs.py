@@ -24,6 +24,12 @@ def requires_constant_batch() -> bool:
     return os.environ.get(env.CONSTANT_BATCH) == "1"
 
 
+def replicas_per_job(info: RankInfo) -> int:
+    """Returns how many replicas start together: all, unless several jobs share the run."""
+    jobs = int(os.environ.get(env.JOBS) or 1)
+    return max(info.replicas // jobs, 1)
+
+
 def refuse_varying_batch(subject: str, has_trained: bool) -> None:
     """Ends the run of a script whose global batch depends on who trains. One that `has_trained` saves first."""
     cause = VARYING_BATCH.format(subject)
@@ -35,11 +41,10 @@ def refuse_varying_batch(subject: str, has_trained: bool) -> None:
 
 def warn_of_idle_jobs(micro_batches: int, remedy: str) -> None:
     """Warns if a step of so many micro-batches can gain nothing from a further job. `remedy` names the settings."""
-    jobs = int(os.environ.get(env.JOBS) or 1)
     info = RankInfo.from_environ()
-    if jobs == 1 or info.rank > 0:
+    if info.rank > 0:
         return
-    share = max(info.replicas // jobs, 1)
+    share = replicas_per_job(info)
     sizes = range(share, info.replicas + 1, share)
     plateau = _widest_plateau(micro_batches, sizes)
     if plateau is None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.train.runtime.shared_runs import replicas_per_job
 from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.files import write_json
 
@@ -86,7 +87,7 @@ def probe_peers(info: RankInfo, steps: int, gather_seconds: float, peer_step: in
         alive = peers & status.seen_within(elapsed)
         if alive:
             return Start(StartMode.LATE, max(status.members[name] for name in alive))
-        has_gathered = len(status.replicas) >= info.replicas or elapsed > gather_seconds
+        has_gathered = len(status.replicas) >= replicas_per_job(info) or elapsed > gather_seconds
         if has_gathered and not peers:
             return Start(StartMode.TOGETHER)
         time.sleep(POLL_SECONDS)

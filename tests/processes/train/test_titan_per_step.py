@@ -6,6 +6,8 @@ import step_workers as workers
 from step_runs import events, train
 from titan_workers import assert_same_weights
 
+from slurm_ft.errors import EXIT_USAGE
+
 PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
 
 
@@ -27,6 +29,27 @@ def test_a_constant_batch_survives_nan_a_lost_replica_and_a_resume_with_fewer(st
     in_fork(assert_same_weights, run.folder / "weights.0.0", reference.folder / "weights.0.0", 2e-6)
     assert dict(replicas.losses(run.agent.events, 0)) == pytest.approx(dict(replicas.losses(reference.agent.events, 2)))
     assert [(event["replica"], event["step"]) for event in events(run, "nonfinite")] == [(1, 2)]
+
+
+def test_one_job_of_a_shared_run_trains_the_whole_batch_without_replica_0(start_run, in_fork):
+    options = ("--mode", "per-step", "--steps", "3", "--fault_tolerance.gather_s", "3600")  # for its own job only
+    reference = start_run(4)
+    assert train(reference, [{}] * 4, *options, "--constant-batch") == [0] * 4, reference.log(0)
+    run = start_run(4)
+    run.environment |= {"SLURM_FT_JOBS": "4", "SLURM_FT_CONSTANT_BATCH": "1"}
+    assert run.join(run.start(workers.titan, {}, *options, replica=2)) == [0], run.log(2)
+    assert trained(run) == trained(reference) and len(trained(run)) == 12
+    in_fork(assert_same_weights, run.folder / "weights.2.0", reference.folder / "weights.0.0", 2e-6)
+    (warning,) = events(run, "warning", key="idle_jobs")
+    assert "3 replicas train no faster than 2" in warning["text"]
+    assert events(run, "checkpoint", final=True, ended=True)
+
+
+def test_the_ranks_of_a_shared_run_refuse_diloco(start_run):
+    run = start_run(1)
+    run.environment |= {"SLURM_FT_JOBS": "2", "SLURM_FT_CONSTANT_BATCH": "1"}
+    assert train(run, [{}], "--steps", "3") == [EXIT_USAGE]
+    assert "--varying-batch" in run.log(0)
 
 
 def test_a_batch_that_is_never_finite_costs_one_update_and_blames_no_node(start_run):

@@ -1,8 +1,8 @@
 """Decides which jobs may join a run, which replicas they get, and how those leave (job_state.py), as pure functions.
 
 A replica leaves like one that moves (move_decisions.py): it pauses after a commit, and is stopped
-once a peer in a job that stays has reported the same commit. Without such a peer it trains on, after one checkpoint.
-When its time is up, it is stopped wherever it is. Neither way counts as a failure.
+once a peer in a job that stays has reported the same commit. Without such a peer it writes a checkpoint, trains on,
+and writes another just in time. When its time is up, it is stopped wherever it is. Neither way counts as a failure.
 """
 
 from __future__ import annotations
@@ -137,12 +137,27 @@ def next_action(now: float, state: RunState) -> BeginLeave | SaveForLeave | EndJ
             if why := _why_unused(now, job, replicas, state):
                 return BeginLeave(job.id, LeaveCause.UNUSED, why)
         elif all(replica.state in FINAL for replica in replicas):
-            is_held_by_stop = bool(state.array and state.stop) and now < job.departure.due  # it may have the head
-            if not is_held_by_stop:
+            if now >= job.departure.due or not _is_needed_as_head(now, job, state):
                 return EndJob(job.id)
-        elif _needs_checkpoint(job.departure, replicas, state):
+        elif _needs_checkpoint(now, job.departure, replicas, state):
             return SaveForLeave(f"job {job.slurm_id} leaves with the only copy of the state", job.departure.due - now)
     return None
+
+
+def _is_needed_as_head(now: float, job: JoinedJob, state: RunState) -> bool:
+    """Returns whether the job has the head of a shared run, and this is a bad time to move it.
+
+    A quorum whose members have changed needs the controller's confirmation, which no later Lighthouse can pass on.
+    """
+    if state.job_on(state.head_host) is not job:
+        return False
+    if state.stop or state.training_is_finished:
+        return True
+    if now - max(replica.since for replica in state.replicas) >= IDLE_LIMIT:  # the steps are too long to wait for
+        return False
+    last_commit = max(each.last_commit for each in state.jobs.values())
+    settled = {donor.id for donor in _staying_donors(state) if _has_commit(donor, last_commit + 1)}
+    return any(replica.state in ACTIVE and replica.id not in settled for replica in state.replicas)
 
 
 def _why_unused(now: float, job: JoinedJob, replicas: list[Replica], state: RunState) -> str | None:
@@ -158,9 +173,10 @@ def _why_unused(now: float, job: JoinedJob, replicas: list[Replica], state: RunS
     return "the run has no absent replica"
 
 
-def _needs_checkpoint(departure: Departure, replicas: list[Replica], state: RunState) -> bool:
+def _needs_checkpoint(now: float, departure: Departure, replicas: list[Replica], state: RunState) -> bool:
     is_ending = bool(state.stop) or state.training_is_finished
-    if is_ending or state.save or departure.has_asked_to_save or not state.uses_torchft:
+    is_due = departure.save_asked_at is None or (now >= departure.last_save_at and not departure.has_last_save)
+    if is_ending or state.save or not is_due or not state.uses_torchft:
         return False
     return any(replica.is_donor for replica in replicas) and not _staying_donors(state)
 
@@ -226,7 +242,7 @@ def _wait_before_stop(now: float, replica: Replica, departure: Departure, state:
 
     donors = _staying_donors(state)
     if not donors:
-        return "it trains on until a replica of another job has its state"
+        return None if departure.has_last_save else "it trains on until a replica of another job has its state"
     if replica.paused_step is None:
         return "waiting for its next commit" if _may_pause(replica, state) else None
     committed = [_has_commit(peer, replica.paused_step) for peer in donors]

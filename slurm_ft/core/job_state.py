@@ -17,6 +17,7 @@ from enum import StrEnum
 
 KILL_WAIT = 20.0
 """Seconds for a leave after the SIGTERM that precedes Slurm's SIGKILL. They fit into its default KillWait of 30."""
+LAST_SAVE_SLACK = 2.0
 
 
 class LeaveCause(StrEnum):
@@ -37,14 +38,28 @@ class Departure:
         why: The message for the user.
         due: When its replicas are stopped at the latest.
         is_signaled: Slurm has sent SIGTERM, so ranks may exit with code 0 before the end of the training.
-        has_asked_to_save: A checkpoint has been requested since the leave began.
+        save_asked_at: When a checkpoint was last requested since the leave began, if one was.
+        save_ended_at: When such a request has last ended.
+        save_seconds: The longest time that one has taken.
     """
 
     cause: LeaveCause
     why: str
     due: float
     is_signaled: bool = False
-    has_asked_to_save: bool = False
+    save_asked_at: float | None = None
+    save_ended_at: float | None = None
+    save_seconds: float = 0.0
+
+    @property
+    def last_save_at(self) -> float:
+        """When the only holder of the state must begin its last checkpoint, which may be slower than the others."""
+        return self.due - 2 * self.save_seconds - LAST_SAVE_SLACK
+
+    @property
+    def has_last_save(self) -> bool:
+        """Whether a checkpoint has ended so late that no time is left for another."""
+        return self.save_ended_at is not None and self.save_ended_at >= self.last_save_at
 
 
 @dataclass(frozen=True)
@@ -61,6 +76,7 @@ class JoinedJob:
         left: When it left, if it has.
         has_trained: Whether a replica that has left it had committed there.
         restarts: How often Slurm had requeued it before.
+        last_commit: The last sync step that a replica which has left it had committed there, or -1.
     """
 
     id: str
@@ -74,6 +90,7 @@ class JoinedJob:
     left: float | None = None
     has_trained: bool = False
     restarts: int = 0
+    last_commit: int = -1
 
     @property
     def slurm_id(self) -> str:

@@ -94,7 +94,8 @@ def _release_nodes(state: RunState, replica: Replica, t: float) -> RunState:
     spares."""
     job = state.job_of(replica)
     if job is not None and state.has_trained_in(job):
-        state = _with_job(state, replace(job, has_trained=True))
+        last_commit = max(job.last_commit, replica.committed or 0)
+        state = _with_job(state, replace(job, has_trained=True, last_commit=last_commit))
     unusable = {*replica.missing, *state.removed, *state.lost}
     healthy = [] if replica.state in FINAL else [host for host in replica.hosts if host not in unusable]
     vacant = replace(
@@ -164,11 +165,21 @@ def _paused(state: RunState, event: Event) -> RunState:
     return state.with_replica(replace(replica, paused_step=get_int(event.data, "step"), paused_at=event.t))
 
 
-def save_requested(state: RunState) -> RunState:
+def save_requested(state: RunState, event: Event) -> RunState:
     """Notes that the jobs which are leaving have had their checkpoint request."""
     for job in state.joined_jobs:
         if job.departure is not None:
-            state = _with_job(state, replace(job, departure=replace(job.departure, has_asked_to_save=True)))
+            state = _with_job(state, replace(job, departure=replace(job.departure, save_asked_at=event.t)))
+    return state
+
+
+def save_ended(state: RunState, event: Event) -> RunState:
+    """Notes how long that request has taken."""
+    for job in state.joined_jobs:
+        if job.departure is not None and job.departure.save_asked_at is not None:
+            seconds = max(job.departure.save_seconds, event.t - job.departure.save_asked_at)
+            departure = replace(job.departure, save_ended_at=event.t, save_seconds=seconds)
+            state = _with_job(state, replace(job, departure=departure))
     return state
 
 

@@ -199,6 +199,8 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     if done:
         if missing := results.why_missing(state):
             code = state.stop_code if state.stop else EXIT_FAILED
+            if state.array and not state.stop and missing == results.NO_RESULT:
+                code = EXIT_TRY_AGAIN  # replica 0 may only have lacked a job, and is the first to get one
             return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
         if _has_stop_interrupted_first(state):  # the next job lets it write its files, as after plain Slurm's TIMEOUT
             return EndRun(state.stop_code, f"{state.stop}; {FIRST_UNFINISHED}", state.stop_reason)

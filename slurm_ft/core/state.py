@@ -544,6 +544,7 @@ class RunState:
         host_jobs: Maps each node of a joined job to that ID.
         submissions: The jobs that the run has submitted for its absent replicas.
         array: The job array whose tasks share the run, or '' if the head's job owns it.
+        head_host: The node of the controller.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -600,6 +601,7 @@ class RunState:
     host_jobs: Mapping[str, str] = field(default_factory=dict)
     submissions: Submissions = field(default_factory=Submissions)
     array: str = ""
+    head_host: str = ""
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""

@@ -98,6 +98,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         started=event.t,
         spares=tuple(data.get("spares", ())),
         saved_steps={int(owner): step for owner, step in data.get("saved_steps", {}).items()},
+        uses_torchft=bool(array and data.get("trained")),  # a session that resumes at the last step forms no quorum
         trained=bool(data.get("trained")),
         trained_earlier=bool(data.get("trained")),
         differed_earlier=bool(data.get("differed")),
@@ -203,7 +204,7 @@ def _jit(state: RunState, event: Event) -> RunState:
 
 
 def _save_requested(state: RunState, event: Event) -> RunState:
-    return replace(job_transitions.save_requested(state), save=saves.requested(event))
+    return replace(job_transitions.save_requested(state, event), save=saves.requested(event))
 
 
 def _save_response(state: RunState, event: Event) -> RunState:
@@ -271,12 +272,18 @@ def _has_departures(state: RunState) -> bool:
     return state.first_done is not None or any(replica.has_left for replica in state.replicas)
 
 
+def _save_ended(state: RunState, event: Event) -> RunState:
+    state = job_transitions.save_ended(state, event)
+    return replace(move_transitions.save_ended(state, event), save=None)
+
+
 def _phases(state: RunState, event: Event) -> RunState:
     return _set_phases(state, phases.from_record(event))
 
 
 RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.RUN_STARTED: _run_started,
+    Kind.CONTROLLER_STARTED: lambda state, event: replace(state, head_host=str(event.data.get("host", ""))),
     Kind.STOP_REQUESTED: _stop_requested,
     Kind.RUN_ENDED: lambda state, event: replace(state, ended=int(event.data["code"])),
     Kind.QUORUM: lambda state, _: replace(state, uses_torchft=True),
@@ -292,7 +299,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SAVED: _save_response,
     Kind.SAVE_PAUSED: _save_response,
     Kind.SAVE_EXTENDED: _save_response,
-    Kind.SAVE_ENDED: lambda state, event: replace(move_transitions.save_ended(state, event), save=None),
+    Kind.SAVE_ENDED: _save_ended,
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.JIT_STARTED: _jit,

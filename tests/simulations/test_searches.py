@@ -28,6 +28,17 @@ def test_one_history_with_new_seeds(search_seed):
 
 
 @pytest.mark.timeout(3600)
+def test_shared_runs_with_new_seeds(search_seed):
+    pytest.importorskip("torchft")
+    from tests.simulations.virtual.replicas.search import SEEDS_WITH_ARRAYS
+
+    faulthandler.cancel_dump_traceback_later()
+    count = 200
+    first = SEEDS_WITH_ARRAYS[search_seed % (len(SEEDS_WITH_ARRAYS) - count)]
+    assert python("-m", "tests.simulations.virtual.replicas.search", str(first), str(count)) == 0
+
+
+@pytest.mark.timeout(3600)
 def test_joined_jobs_with_new_seeds(search_seed):
     pytest.importorskip("torchft")
     from tests.simulations.virtual.replicas.search import SEEDS_WITH_JOBS

@@ -20,7 +20,7 @@ from slurm_ft.launch.base import JobAllocation, Launcher
 from slurm_ft.launch.health_check import check_host, confirm_timeout
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.run_folder.event_log import Clock
-from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.util.own_python import own_python
@@ -144,11 +144,11 @@ class ReturnWatch:
     async def _record_removed(self, own: JobAllocation, job_id: str) -> None:
         job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, job_id)
         state = self._state()
-        if not isinstance(job, JobView) or not job.nodelist or state.stop:
+        if isinstance(job, Unreachable) or state.stop:
             return
         known = {*state.spares, *state.lost, *(host for replica in state.replicas for host in replica.hosts)}
-        for host in sorted(known - state.removed - set(expand(job.nodelist))):
-            if allocation_on(host, own, state).slurm_id == job_id:
+        for host in sorted(known - state.removed):
+            if allocation_on(host, own, state).slurm_id == job_id and _has_lost(job, host, state):
                 self._record(Kind.HOST_REMOVED, host=host)
 
     async def _probe_host(self, host: str) -> None:
@@ -162,6 +162,16 @@ class ReturnWatch:
         else:
             self._probes.pop(host, None)
             self._record(Kind.HOST_RETURNED, host=host)
+
+
+def _has_lost(job: JobView | Unknown, host: str, state: RunState) -> bool:
+    """Returns whether Slurm has taken the node from its job. A joined job that has ended has lost all of them."""
+    joined = state.job_on(host)
+    if isinstance(job, Unknown):
+        return joined is not None
+    if joined is not None and (job.state.is_ending or job.restarts > joined.restarts):
+        return True
+    return bool(job.nodelist) and host not in expand(job.nodelist)
 
 
 def _lacks_host(replica: Replica, state: RunState) -> bool:

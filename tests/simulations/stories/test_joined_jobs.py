@@ -93,9 +93,9 @@ def test_the_only_holder_saves_before_it_leaves_if_no_peer_heals_in_time():
     kill = Strike("kill rank", "begins step 14", host="node0")
     visit = Visit(ending="cancel", ends=Moment("begins step 14", 0.3))
     training = run(visit, strikes=[kill], steps=45, restart_seconds=22.0)
-    (saved,) = training.cluster.events(Kind.CHECKPOINT_ENDED, 1, complete=True)
-    assert saved.data["step"] >= 13
-    assert training.judge.exempted == {"trained_after_leave"}
+    first, last = training.cluster.events(Kind.CHECKPOINT_ENDED, 1, complete=True)
+    assert 13 <= first.data["step"] < last.data["step"]
+    assert not training.judge.exempted
 
 
 def test_a_run_in_which_too_few_would_stay_saves_and_is_requeued():

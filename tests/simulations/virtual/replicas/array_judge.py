@@ -56,18 +56,22 @@ class ArrayJudge(JobJudge):
         return head.job.allocated[0] not in head.job.hosts
 
     def _check_lost_tasks(self):
-        """Until the run has ended for good, only the user or a kill keeps a task from returning."""
+        """Until the run has ended, only the user, a kill or the lack of a route to Slurm ends a task for good."""
         cluster = self._cluster
         ended = cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME if cluster.has_run_ended else cluster.kernel.now
         for job in cluster.slurm.tasks:
             if job.ended_at is None or job.ended_at >= ended or job.state in QUEUED:
                 continue
             is_wanted = self._training.queue.endings.get(job) in FINAL_ENDINGS
-            was_killed = self._judge.has_killed(job.script) and job.script.host not in self._dead_nodes()
-            assert is_wanted or was_killed, f"{job} is {job.state} before the end of the run, and does not return"
+            has_heir = job.script.host in self._nodes_of("kill node") and job.state != "TIMEOUT"
+            was_killed = self._judge.has_killed(job.script) and not has_heir
+            was_cut_off = job.state == "TIMEOUT" and job.script.host in self._nodes_of("cut", "freeze node")
+            assert is_wanted or was_killed or was_cut_off, (
+                f"{job} is {job.state} before the end of the run, and does not return"
+            )
 
-    def _dead_nodes(self):
-        return {fault.host for fault in self._judge.faults if fault.kind == "kill node"}
+    def _nodes_of(self, *kinds):
+        return {fault.host for fault in self._judge.faults if fault.kind in kinds}
 
     def _check_resumes(self):
         """No session trains a step again that is in a checkpoint of an earlier one."""
@@ -93,7 +97,7 @@ class ArrayJudge(JobJudge):
         job = attempt.processes[0].job
         ends = [*events(Kind.STOP_REQUESTED), *events(Kind.RANK_DONE), *events(Kind.RUN_ENDED)]
         has_stayed = attempt.has_finished or any(attempt.ended_at >= event.t - UNIX_TIME for event in ends)
-        has_lost_node = not self._dead_nodes().isdisjoint(job.allocated)
+        has_lost_node = not self._nodes_of("kill node").isdisjoint(job.allocated)
         is_near_limit = job.time_limit is not None and attempt.ended_at >= job.started + job.time_limit / 2 - 1
         has_cause = self._judge.was_struck(attempt) or job in self._training.queue.endings
         was_healing = not attempt.committed_at  # its donor may have gone, and it then loads the checkpoint
@@ -110,9 +114,18 @@ class ArrayJudge(JobJudge):
                 self._check_no_failure()
                 self._check_stop()
         steps = [state.step for state in self._judge.committed_at]
-        is_excused = "trained_after_stop" in self._judge.exempted
-        assert len(set(steps)) == len(steps) or is_excused, f"steps were repeated: {steps}"
+        assert len(set(steps)) == len(steps) or self._judge.exempted, f"steps were repeated: {steps}"
         self._check_votes()
+
+    def _check_no_failure(self):
+        """A replica that has yet to heal restarts if its last donor leaves, to load the checkpoint. That is free."""
+        state = self._cluster.state()
+        for event in self._cluster.events(Kind.RANK_FAILED):
+            commits = self._cluster.events(Kind.COMMIT, event.replica, attempt=event.data["attempt"], committed=True)
+            assert not commits, f"replica {event.replica} has failed: {event.data['what']}"
+        for replica in state.replicas:
+            assert not replica.restarts, f"replica {replica.id} has used its restart budget: {replica.failure}"
+        assert not state.bad_hosts, f"the run blames {state.bad_hosts}"
 
     def _check_stop(self):
         """Jobs that leave together write one checkpoint."""

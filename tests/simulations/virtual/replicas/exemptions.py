@@ -150,15 +150,6 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
     return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
 
 
-def trained_after_leave(judge, holder, lost_steps):
-    """As at a stop, the only holder has saved what it had committed before. It has trained on so that a peer could
-    heal from it, but none has come in time."""
-    requests = [event for event in judge.cluster.events(Kind.SAVE_REQUESTED) if "only copy" in event.data["why"]]
-    first_lost = holder.state.at(holder.state.step - lost_steps + 1)
-    was_saved = any(request.t - UNIX_TIME < judge.committed_at[first_lost] for request in requests[-1:])
-    return was_saved and bool(left_with_job_at(judge, holder))
-
-
 DROPPED_STATE = (
     silent_holder,
     hung_at_stop,
@@ -169,7 +160,6 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
     peer_lost_as_it_left,
-    trained_after_leave,
 )
 
 # A complete final model is replaced by another.

@@ -190,7 +190,9 @@ class Judge:
         """In a successful run, replica 0 has exported the final model, or the last line says that it has not."""
         exported = self.training.exported
         if exported is None:
-            assert self.faults or self.training.script.delays, "replica 0 has not reached its export"
+            script = self.training.script
+            may_lack_job = script.is_shared and bool(self.cluster.events(Kind.REPLICA_VACATED, 0))
+            assert self.faults or script.delays or may_lack_job, "replica 0 has not reached its export"
             assert FIRST_UNFINISHED in self._last_line, "the run does not say that the export is missing"
         else:
             assert exported == final, f"replica 0 has exported {exported}, but the final model is that of {final}"

@@ -258,6 +258,7 @@ def with_array(seed, plan):
         min_replicas=rng.choice([1, 1, replicas_per_job]),
         steps=rng.choice([12, 20, 30]),
         step_seconds=0.7 if plan.script.has_intervals else rng.choice([1.5, 2.2]),
+        default_timeouts=not has_faults,  # a vote must outlast the move of the head
         time_limit=rng.choice([None, rng.randint(60, 90)]),
         delays=(),
     )

@@ -1,0 +1,134 @@
+"""The tasks of a job array share a run. judge.py and array_judge.py in tests/simulations/virtual/replicas check it."""
+
+from dataclasses import replace
+
+import pytest
+
+pytest.importorskip("torchft")
+
+from slurm_ft.core.events import Kind
+from slurm_ft.core.transitions import EXIT_SIGTERM
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from tests.simulations.virtual.faults import Strike
+from tests.simulations.virtual.kernel import UNIX_TIME
+from tests.simulations.virtual.replicas.arrays import ENDING
+from tests.simulations.virtual.replicas.jobs import Moment, Visit
+from tests.simulations.virtual.replicas.search import Plan, play
+from tests.simulations.virtual.replicas.training import Script
+
+SECOND = Visit(arrives=Moment("resumes"))
+"""It arrives once the first job has the head."""
+WAITING = Visit(arrives=Moment("never"))
+"""It starts only if no other job runs."""
+BOTH_TRAIN = "begins step 10"
+
+
+def run(*visits, strikes=(), code=0, replicas_per_job=1, steps=14, **script):
+    """Returns a training of steps that take a second, in which all the strikes have happened."""
+    replicas = len(visits) * replicas_per_job
+    script = Script(replicas, vacant=replicas, steps=steps, step_seconds=1.0, visits=visits, **script)
+    script = replace(script, is_shared=True, default_timeouts=True)
+    training = play(1, Plan(script, list(strikes)))
+    assert {strike.kind for strike in strikes} <= set(training.faults.injected)
+    assert training.code == code
+    return training
+
+
+def states(training):
+    """Returns how each start of a job has ended."""
+    return [job.state for job in training.queue.started]
+
+
+def saved_steps(cluster):
+    checkpoints = cluster.all_events(Kind.CHECKPOINT_ENDED, complete=True)
+    return [event.data["step"] for event in checkpoints if not event.data.get("final")]
+
+
+def test_jobs_that_start_together_elect_one_head_and_end_as_one():
+    training = run(Visit(), Visit(), WAITING, steps=5)
+    slurm = training.cluster.slurm
+    (winner,) = [job for job in training.queue.started if job.script.code == 0]
+    assert len(training.cluster.heads()) == 1
+    assert sorted(states(training)) == ["CANCELLED", "COMPLETED"]
+    assert slurm.tasks[-1].was_dequeued
+    assert slurm.dependency == f"afterok:{winner.task}"
+
+
+@pytest.mark.parametrize("ending", ["leave", "grace", "cancel"])
+def test_the_head_moves_before_its_job_ends_and_fails_no_vote(ending):
+    first = Visit(ending=ending, ends=Moment(BOTH_TRAIN), then=WAITING)
+    cluster = run(first, SECOND, steps=18, loop="titan", peers_write=True).cluster
+    assert cluster.heads() == ["node0", "node1"]
+    assert cluster.events(Kind.HEAD_STARTED)[-1].data["silence"] == 0
+    assert cluster.attempts() == [1, 1]
+
+
+def test_jobs_that_reach_their_limits_together_write_one_checkpoint_and_resume_from_it():
+    training = run(Visit(), Visit(), time_limit=44, steps=22)
+    assert states(training)[:2] == ["REQUEUED", "REQUEUED"]
+    assert len(training.cluster.sessions) == 2
+    assert len(saved_steps(training.cluster)) == 1
+    assert not training.judge.exempted
+
+
+def test_a_job_that_arrives_during_the_stop_begins_the_next_session():
+    last = Visit(ending="leave", ends=Moment("begins step 4"))
+    training = run(last, Visit(arrives=Moment("writes a checkpoint")), write_seconds=8.0, steps=8)
+    assert states(training) == ["FAILED", "COMPLETED"]
+    assert len(training.cluster.sessions) == 2
+
+
+def test_a_session_that_resumes_after_the_last_step_finishes_the_run():
+    last = Visit(ending="warning", ends=Moment("writes the final model"))
+    training = run(last, WAITING, write_seconds=3.0, steps=3)
+    assert len(training.cluster.sessions) == 2
+    assert not training.cluster.events(Kind.QUORUM)
+
+
+def test_a_result_that_only_an_absent_replica_0_writes_comes_from_the_next_session():
+    training = run(Visit(ending="leave", ends=Moment(BOTH_TRAIN)), SECOND, loop="torchft", save_every=6)
+    assert [event.data["code"] for event in training.cluster.all_events(Kind.RUN_ENDED)] == [EXIT_TRY_AGAIN, 0]
+
+
+@pytest.mark.parametrize("kind", ["kill node", "kill job"])
+def test_another_job_takes_a_lost_head_and_trains_on(kind):
+    cluster = run(Visit(), SECOND, strikes=[Strike(kind, BOTH_TRAIN, host="head")]).cluster
+    assert cluster.heads() == ["node0", "node1"]
+    assert len(cluster.sessions) == 1
+    assert len(cluster.events(Kind.RANKS_STARTED, 1)) == 1
+
+
+def test_the_other_jobs_replace_a_head_that_is_cut_off():
+    cut = Strike("cut", BOTH_TRAIN, host="head", seconds=30.0)
+    cluster = run(Visit(), SECOND, SECOND, strikes=[cut], steps=30).cluster
+    assert cluster.heads()[1:] in (["node1"], ["node2"])
+    assert cluster.attempts()[1:] == [1, 1]
+
+
+def test_the_only_job_saves_and_is_requeued_after_the_node_of_its_script_is_lost():
+    loss = Strike("kill node", "begins step 5", host="head")
+    only = Visit(nodes=2, survives_nodes=True)
+    training = run(only, WAITING._replace(nodes=2), strikes=[loss], replicas_per_job=2, steps=12)
+    assert states(training)[0] == "REQUEUED"
+    assert training.cluster.heads()[1] == "node1"
+    assert saved_steps(training.cluster)[0] >= 4
+
+
+def test_the_job_after_a_killed_one_begins_a_session_and_waits_for_no_state():
+    only = Visit(ending="kill job", ends=Moment("begins step 5"))
+    cluster = run(only, Visit(arrives=Moment(ENDING)), save_every=3, steps=6).cluster
+    assert len(cluster.sessions) == 2
+    assert not cluster.events(Kind.ADOPTED)
+
+
+def test_the_last_copy_on_a_dead_node_is_awaited_only_until_slurm_ends_its_job():
+    only = Visit(ending="kill node", ends=Moment("begins step 5"), then=WAITING)
+    training = run(only, Visit(arrives=Moment(ENDING)), save_every=3, steps=6)
+    finished = training.cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME
+    assert finished < training.queue.started[0].ended_at + 60
+
+
+def test_a_stop_ends_all_jobs():
+    training = run(Visit(), Visit(), WAITING, strikes=[Strike("stop", "begins step 3")], code=EXIT_SIGTERM)
+    assert len(saved_steps(training.cluster)) == 1
+    assert len(training.queue.started) == 2

@@ -95,7 +95,7 @@ class JobEnding:
     @property
     def _patience(self) -> float:
         """The seconds for a leave that nothing hurries."""
-        return max(self._policy.save_within, LAST_SAVE_TIMEOUT)
+        return max(self._policy.save_within + self._extra_lead, LAST_SAVE_TIMEOUT)
 
     async def watch_requests(self, path: Path) -> None:
         """Waits for the file with which `slurm-ft leave` asks this job to leave."""

@@ -207,7 +207,11 @@ class QuorumWaits:
             return True
         if self._has_own_timeout or state.is_writing(replica):
             return False
-        return now - self._activities.by_replica[wait.leader.id].asked_at >= self._stop_wait
+        due = self._activities.by_replica[wait.leader.id].asked_at
+        if self._training.progress.has_constant_batch:  # it may have the larger share of that
+            step_began = self._activities.by_replica[replica.id].timer.step_times.moved_at
+            due = max(due, step_began + self._hangs.step_seconds(replica.id))
+        return now - due >= self._stop_wait
 
     def _is_expected(self, replica: Replica, step: int) -> bool:
         """Returns whether the replica is due in the quorum of sync step `step`. One that is ahead has a newer state."""

@@ -8,7 +8,7 @@ pytest.importorskip("torchft")
 
 from slurm_ft.core.events import Kind
 from slurm_ft.train.runtime import progress
-from tests.simulations.virtual.kernel import sleep
+from tests.simulations.virtual.kernel import sleep, this_process
 from tests.simulations.virtual.replicas import loops
 from tests.simulations.virtual.replicas.training import Script, replicating
 
@@ -62,3 +62,22 @@ def test_replicas_that_return_right_after_leaving_wait_for_the_long_step(monkeyp
         assert not cluster.events(Kind.RANK_FAILED)
         assert not cluster.events(Kind.COMMIT, committed=False)
         assert cluster.attempts() == [1] + [2] * len(GUESTS)
+
+
+def test_a_stop_waits_for_the_replica_with_the_larger_share(monkeypatch):
+    share_the_batch(monkeypatch, loops.OptimizerLoop)
+
+    def run_share(self):
+        is_busiest = this_process().host == "node1"
+        sleep(15.0 if is_busiest else 0.0)
+        return loops.Loop.run_passes(self)
+
+    monkeypatch.setattr(loops.OptimizerLoop, "run_passes", run_share)
+    with replicating(1, Script(2, steps=100, step_seconds=1.0, has_short_join=False)) as training:
+        cluster = training.cluster
+        wait_for_commits(cluster, replica=1, attempt=1, count=5)
+        cluster.paths.stop.touch()
+        saved = cluster.until(lambda: cluster.events(Kind.SAVE_ENDED), within=300)[0]
+        assert saved.data["complete"]
+        assert not [note for note in cluster.events(Kind.NOTE) if note.data.get("left_out")]
+        assert len(cluster.events(Kind.QUORUM, 0)) == 1

@@ -67,7 +67,7 @@ def test_outdated_lighthouse_clears_only_its_own_address(monkeypatch, tmp_path, 
     estimate = JoinTimeout(5.0, 480.0, between=True)
     lighthouse._exit_when_outdated(lambda: None, estimate, 5.0, address_file, "http://own:1")
     assert address_file.read_text() == left
-    assert signals == [signal.SIGTERM]
+    assert signals == [signal.SIGINT]
 
 
 MINIMUM = 5.0

@@ -19,6 +19,7 @@ from slurm_ft.core import commits
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import liveness, logs, report, runs, status
+from slurm_ft.observe.desertion import DesertedCheck
 from slurm_ft.observe.jobs import JobWatch, diagnose, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.report import Report
@@ -27,7 +28,7 @@ from slurm_ft.observe.summary import exit_summary, lost_events_warning
 from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
-from slurm_ft.submit.array_watch import ArrayWatch, is_shared_run
+from slurm_ft.submit.array_watch import ArrayWatch
 from slurm_ft.util.files import read_json
 
 POLL_SECONDS = 0.2
@@ -106,7 +107,7 @@ class Run:
         return report.of_run(self.paths)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Waits for the run to end.
+        """Waits for the run to end. A run that several jobs share ends only when none of them will continue it.
 
         Args:
             timeout: Maximum time to wait, in seconds. None waits indefinitely.
@@ -235,7 +236,7 @@ class Run:
             run_status = replace(run_status, job_id=self._job_id, queued=queued)
         if code is not None and not control.pending_job(self.paths, run_status):
             ended = f"the run already ended with exit code {code}"
-            plan = cancellation.queued_joins(self.paths, self._cluster)
+            plan = cancellation.leftovers(self.paths, run_status, self._cluster)
             return f"{ended}; {cancellation.cancel(self.paths, plan, self._cluster)}" if plan.jobs else ended
         plan = cancellation.plan_cancel(self.paths, run_status, self._cluster)
         return cancellation.cancel(self.paths, plan, self._cluster)
@@ -268,8 +269,8 @@ class Run:
     def _abandoned_check(self) -> Callable[[], bool]:
         """Returns a function that checks whether the run's job or head process is gone."""
         if not self._job_id.isdigit():
-            return liveness.AbandonedCheck(self.paths)
-        watch = ArrayWatch if is_shared_run(self.paths) else JobWatch
+            return DesertedCheck(self.paths)
+        watch = ArrayWatch if runs.is_shared(self.paths) else JobWatch
         return watch(self.paths, self._job_id, lambda message: None, cluster=self._cluster or cluster_of(os.environ))
 
     def __repr__(self) -> str:

@@ -20,7 +20,8 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     """Cancel a run now: scancel its Slurm job and any chained or joined jobs, or send SIGTERM to a local run.
 
     A local run gives its ranks `--save-within` (60 s) to save. To be sure of a checkpoint, use `slurm-ft stop`.
-    The ID of a joined job also names the whole run. To end only that job, use `slurm-ft leave`.
+    The ID of a joined job, or of a task of a run with `--jobs`, names the whole run.
+    To end only that job, use `slurm-ft leave`.
     """
     paths = runs.find(run, runs_folder)
     common.warn(array_warning(run, paths))
@@ -29,7 +30,7 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         if lookup.exists(paths.mesh) and (job := running_job(paths, status)):  # it may have other meshes
             common.print_message(f"its job still holds the nodes; `scancel {job}` ends it")
-        cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)
+        cancel_jobs(paths, cancellation.leftovers(paths, status), dry_run)
         return
     if status.never_ran:
         common.print_message(f"run {paths.root.name} never started, and job {job_of(paths, status)} has already ended")

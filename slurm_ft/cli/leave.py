@@ -22,8 +22,9 @@ from slurm_ft.run_folder.paths import RunPaths
 def leave_command(run: str | None, job: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
     """Make a joined job leave its run, and wait until it has.
 
-    JOB is the ID of a job that has called `slurm-ft join`. Its replicas stop after their next commit, so no step is
-    lost, and the job ends without being requeued. If too few replicas would stay, the run saves and ends too.
+    JOB is the ID of a job that has called `slurm-ft join`, or a task of a run with `--jobs`, such as 4712_1. Its
+    replicas stop after their next commit, so no step is lost, and the job ends without being requeued. If too few
+    replicas would stay, the run saves and ends too, or waits for its next task.
     """
     if job is None:
         run, job = None, run

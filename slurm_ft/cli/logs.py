@@ -10,6 +10,7 @@ from slurm_ft.cli import common
 from slurm_ft.core.roles import replicas_of
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import liveness, logs, runs
+from slurm_ft.observe.desertion import DesertedCheck
 
 FOLLOWED_LINES = 10
 
@@ -52,4 +53,5 @@ def logs_command(
         logs.show(logs.find(paths, target), out, lines, roles)
         return
     lines = FOLLOWED_LINES if lines is None else lines
-    logs.follow(paths, target, out, liveness.EndedCheck(paths), lines=lines, notify=common.print_message, roles=roles)
+    has_ended = liveness.EndedCheck(paths, DesertedCheck(paths))
+    logs.follow(paths, target, out, has_ended, lines=lines, notify=common.print_message, roles=roles)

@@ -12,7 +12,8 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
-from slurm_ft.observe import liveness, metrics, runs
+from slurm_ft.observe import metrics, runs
+from slurm_ft.observe.desertion import DesertedCheck
 from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.util.files import write_atomic
 
@@ -52,7 +53,7 @@ def metrics_command(
         common.print_message(endpoint.url)
         endpoint.thread.join()
     elif file is not None:
-        _write(run_metrics, file, every, liveness.AbandonedCheck(paths))
+        _write(run_metrics, file, every, DesertedCheck(paths))
     else:
         click.echo(metrics.text(run_metrics.read(time.time())), nl=False)
 

@@ -12,11 +12,13 @@ from slurm_ft.cli import common
 from slurm_ft.errors import EXIT_DONE, RunFailed
 from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs, status, story, text, training
+from slurm_ft.observe.desertion import DesertedCheck
 from slurm_ft.observe.following import follow
 from slurm_ft.observe.jobs import JobWatch, array_id_of, array_warning, describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import cluster_of
+from slurm_ft.submit.array_watch import ArrayWatch
 
 HISTORY = 10
 QUEUE_POLL_SECONDS = 1.0
@@ -109,12 +111,13 @@ def _await_submission(paths: RunPaths) -> int:
     continuations = [current.job_id, *links_after(paths, current.job_id)] if current.started else []
     if current.queued is None or current.queued.job_id in continuations:
         return 0
-    return _await_start(paths, current.queued.job_id)
+    return _await_start(paths, current.queued.job_id, current.is_shared)
 
 
-def _await_start(paths: RunPaths, job: str) -> int:
+def _await_start(paths: RunPaths, job: str, is_shared: bool) -> int:
     """Returns where the events of a queued job begin, once it starts the run. Raises RunFailed if it never does."""
-    gone = JobWatch(paths, job, common.print_message, cluster=cluster_of(os.environ))
+    watch = ArrayWatch if is_shared else JobWatch
+    gone = watch(paths, job, common.print_message, cluster=cluster_of(os.environ))
     while True:
         has_ended = gone()
         current = runs.read(paths, time.time()).status
@@ -138,14 +141,15 @@ def _follow(paths: RunPaths, verbose: bool) -> int:
         paths,
         sys.stdout,
         sys.stdout.isatty(),
-        liveness.AbandonedCheck(paths),
+        DesertedCheck(paths),
         history=HISTORY,
         policy=policy,
         since=since,
         verbose=verbose,
+        awaits_tasks=True,
     )
     whole = whole_run(paths, runs.read(paths, time.time()).status, ledger_of(paths))
-    if whole.queued or whole.missed:
+    if whole.queued or whole.missed or whole.is_deserted:
         common.print_message("; ".join(status.describe_next_jobs(whole)))
     if code is None:
         common.print_message(f"the run in `{paths.root}` has no live controller and did not end cleanly")

@@ -35,6 +35,9 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if status.queued is not None and not status.queued.state.state.running:
         _cancel_queued(paths, status, dry_run)
         return
+    if status.is_shared and status.queued is not None and not liveness.is_held(paths, time.time()):
+        _cancel_queued(paths, status, dry_run)  # the task that is starting has nothing to save either
+        return
     _cancel_other_jobs(paths, status, dry_run)
     if dry_run:
         click.echo(f"touch {paths.stop}")
@@ -57,7 +60,9 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     common.print_message(f"requested a stop of run {paths.root.name}")
     if not no_wait:
         _await_end(paths, status)
-        cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)  # one may have requeued itself meanwhile
+        # A job may have requeued itself meanwhile. Those of a shared run do so once the head has ended.
+        deadline = control.Deadline(control.SETTLE_TIMEOUT if status.is_shared else 0.0)
+        cancel_jobs(paths, cancellation.leftovers(paths, control.await_settled(paths, deadline)), dry_run)
 
 
 def _cancel_queued(paths: RunPaths, status: RunStatus, dry_run: bool) -> None:
@@ -72,7 +77,7 @@ def _cancel_other_jobs(paths: RunPaths, status: RunStatus, dry_run: bool) -> Non
     """Cancels the run's jobs other than the current one, because they would start it again."""
     current = control.pending_job(paths, status) or job_of(paths, status)
     cancel_jobs(paths, cancellation.Cancellation(other_jobs(paths, status, current)), dry_run)
-    cancel_jobs(paths, cancellation.queued_joins(paths), dry_run)
+    cancel_jobs(paths, cancellation.leftovers(paths, status), dry_run)
 
 
 def cancel_jobs(paths: RunPaths, plan: cancellation.Cancellation, dry_run: bool) -> None:

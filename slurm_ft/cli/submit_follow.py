@@ -106,6 +106,7 @@ class _RunFollower:
             verbose=self._verbose,
             columns=COLUMNS,
             summary_follows=True,
+            awaits_tasks=True,
         )
 
     def _await_folder(self) -> None:
@@ -136,19 +137,13 @@ class _RunFollower:
 
     def _next_job(self, code: int | None) -> str | None:
         """Returns the ID of the job that continues the run after one that has ended with `code`, if there is one."""
-        if not self._uses_slurm:
+        if not self._uses_slurm or self._is_shared:  # `follow` has waited for all tasks
             return None
         if code is None:
             return self._next_in_chain()
         if code == EXIT_TRY_AGAIN:
-            return self._await_next_task() if self._is_shared else self._await_continuation()
+            return self._await_continuation()
         return None
-
-    def _await_next_task(self) -> str | None:
-        """Waits until any job of the array has resumed the run, and returns the array's ID. None if no job is left."""
-        click.echo(f"waiting for another job of array {self._job_id} to continue the run", err=True)
-        has_resumed = wait_for_resume(self._paths, self._watch(self._job_id))
-        return self._job_id if has_resumed else None
 
     def _next_in_chain(self) -> str | None:
         """Returns the next job of a chain, which starts regardless of how this one has ended."""

@@ -19,6 +19,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import joined_jobs, liveness
 from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs, with_queued_joins
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.shared_runs import FINAL_CODES, array_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.lease import Claim, held_by_process
 from slurm_ft.run_folder.paths import RunPaths
@@ -83,6 +84,8 @@ def _jobs_to_cancel(paths: RunPaths, status: RunStatus, cluster: str) -> tuple[s
     # Those of a run without a head have left it unrecorded, and an `salloc` may be doing other work by now.
     present = joined_jobs.IN_RUN if liveness.is_held(paths, time.time()) else ()
     joined = _joined_jobs(paths, (*present, *joined_jobs.AWAITED), cluster)
+    if status.is_shared:  # the array's ID stands for all its tasks
+        joined = tuple(each for each in joined if array_of(each) != job)
     return other_jobs(paths, status, job, cluster) + chain + joined
 
 
@@ -92,9 +95,31 @@ def _joined_jobs(paths: RunPaths, states: Collection[str], cluster: str) -> tupl
     return tuple(filter(joined_jobs.is_slurm_job, jobs))
 
 
-def queued_joins(paths: RunPaths, cluster: str = "") -> Cancellation:
-    """Returns the cancellation of the jobs that wait to join the run. A running one ends with the run by itself."""
-    return Cancellation(_joined_jobs(paths, (joined_jobs.QUEUED,), cluster))
+def leftovers(paths: RunPaths, status: RunStatus, cluster: str = "") -> Cancellation:
+    """Returns the cancellation of the jobs that outlast the run's end, or that wait to join it.
+
+    A running job ends with the run by itself, unless that is shared and can be resumed: then the job requeues itself.
+    """
+    joined = _joined_jobs(paths, (joined_jobs.QUEUED,), cluster)
+    if not status.is_shared:
+        return Cancellation(joined)
+    array = job_of(paths, status)
+    others = tuple(job for job in joined if array_of(job) != array)
+    return Cancellation(_leftover_tasks(paths, status, array, cluster) + others)
+
+
+def _leftover_tasks(paths: RunPaths, status: RunStatus, array: str, cluster: str) -> tuple[str, ...]:
+    tasks = SlurmClient(cluster=cluster or cluster_of(os.environ)).array_tasks(array)
+    now = time.time()
+    is_running = status.ended is None and liveness.is_alive(paths, status, now) is not False
+    has_head = is_running or liveness.is_held(paths, now)
+    is_resumable = status.ended not in FINAL_CODES and not has_head
+    if isinstance(tasks, Unreachable):
+        return (array,) if is_resumable else ()
+    if tasks and is_resumable:
+        return (array,)
+    # A running task has yet to save, or to execute the rest of its script.
+    return tuple(name for name, task in tasks.items() if task.state.state.pending)
 
 
 def _local_head(paths: RunPaths, holder: Claim | None) -> int:

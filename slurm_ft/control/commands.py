@@ -25,6 +25,7 @@ from slurm_ft.head import requeue
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import possible_jobs, whole_run
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.shared_runs import array_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder import outcome
@@ -255,6 +256,8 @@ def await_settled(paths: RunPaths, deadline: Deadline, cluster: str = "") -> Run
         if deadline.expired_or_wait():
             holder = liveness.holder(paths)
             job = holder.job_id if holder is not None else ""
+            if status.is_shared:
+                job = array_of(job)
             return replace(status, ended=None, job_id=job or status.job_id)
 
 

@@ -10,6 +10,7 @@ from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.observe import joined_jobs, liveness, runs
 from slurm_ft.observe.jobs import array_id_of, job_of
+from slurm_ft.observe.shared_runs import array_of
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -25,6 +26,9 @@ def find_job(paths: RunPaths, watch: RunWatch, job_id: str) -> JoinedJob:
     now = time.time()
     status = runs.read(paths, now).status
     head = job_of(paths, status) or status.job_id
+    if status.is_shared and job_id == head:
+        hint = f"name one of its tasks, such as {head}_0, or end the run with `slurm-ft stop`"
+        raise UsageError(f"job {job_id} is the whole array of {run}", hint)
     if job_id in (head, array_id_of(paths, head)):
         raise UsageError(f"job {job_id} has the head of {run}, and cannot leave it", "`slurm-ft stop` ends the run")
 
@@ -32,7 +36,9 @@ def find_job(paths: RunPaths, watch: RunWatch, job_id: str) -> JoinedJob:
     row = next((row for row in reversed(rows) if row.job_id == job_id), None)
     if row is None:
         present = ", ".join(row.job_id for row in rows if row.state in joined_jobs.IN_RUN)
-        hint = f"its joined jobs are: {present}" if present else f"if the job is in the queue, use `scancel {job_id}`"
+        hint = f"its joined jobs are: {present}"
+        if not present or (status.is_shared and array_of(job_id) == head):
+            hint = f"if the job is in the queue, use `scancel {job_id}`"
         raise UsageError(f"job {job_id} has not joined {run}", hint)
     job = next((job for job in watch.ledger.state.joined_jobs if job.slurm_id == job_id), None)
     scancel = f"if the job is still running or queued, `scancel {job_id}` ends it"

@@ -130,7 +130,7 @@ def _is_absent_for_good(now: float, replica: Replica) -> bool:
 def advice(state: RunState, run_dir: str) -> str | None:
     """Says how other jobs bring the absent replicas back, or returns None if `--replenish` does not suit the run."""
     submissions = state.submissions
-    if not submissions.is_possible or not state.uses_torchft:
+    if not submissions.is_possible or not state.uses_torchft or state.array:
         return None
     by_hand = f"to continue at full size, run `slurm-ft join {shlex.quote(run_dir)}` in another job"
     if not submissions.is_on:

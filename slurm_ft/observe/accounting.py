@@ -20,6 +20,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.shared_runs import array_of
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.states import ExitCode, JobPhase
 from slurm_ft.slurm.views import AccountRow, NoAccounting, Unreachable
@@ -63,8 +64,15 @@ class Accounts:
 
 def job_ids(events: Iterable[Event]) -> list[str]:
     """Returns the distinct Slurm job IDs of a run, including those of joined jobs, oldest first."""
-    ids = (str(event.data.get("job_id", "")) for event in events if event.kind in (Kind.RUN_STARTED, Kind.JOB_JOINED))
-    return list(dict.fromkeys(job for job in ids if job and not job.startswith("L")))
+    starts = (event for event in events if event.kind in (Kind.RUN_STARTED, Kind.JOB_JOINED))
+    ids = dict.fromkeys(job for job in map(_job_id, starts) if job and not job.startswith("L"))
+    # The records of a shared run's array are those of all its tasks.
+    return [job for job in ids if "_" not in job or array_of(job) not in ids]
+
+
+def _job_id(event: Event) -> str:
+    """Returns the ID that sacct shows, which for a joined task is like `100_1`."""
+    return str(event.data.get("task") or event.data.get("job_id", ""))
 
 
 def query(events: Sequence[Event], cluster: str = "", client: SlurmClient | None = None) -> list[AccountRow]:
@@ -120,7 +128,7 @@ def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Accou
             job = str(event.data.get("job_id", ""))
             joined.clear()
         elif event.kind is Kind.JOB_JOINED:
-            joined |= dict.fromkeys(_hosts(event), str(event.data.get("job_id", "")))
+            joined |= dict.fromkeys(_hosts(event), _job_id(event))
         elif event.replica is not None and event.kind is Kind.STEP_LAUNCHED:
             owner = next((joined[host] for host in _hosts(event) if host in joined), job)
             started.append((job, owner, event))

@@ -24,6 +24,7 @@ SUBMITIT_REQUEUE = (
     "unless the job is in the queue again, submit it again. At a time limit, submitit requeues only a function with a "
     "`checkpoint` method, up to max_num_timeout times: see `slurm-ft docs submitit`"
 )
+HOW_TO_RESUME = "to resume the run, submit it again with the same --run-dir"
 HOW_TO_KEEP_STEPS = (
     "a restart has begun the training from scratch: make the program save checkpoints and load the latest at each "
     "start, or call slurm_ft.train.keep"
@@ -132,13 +133,15 @@ def _how_to_resume(ledger: Ledger, status: RunStatus) -> str | None:
         return after_missed_job(status.missed, ledger)
     if ledger.run_info.get("submitit"):
         return SUBMITIT_REQUEUE if status.ended == EXIT_TRY_AGAIN else None
+    if status.is_shared and status.ended == EXIT_TRY_AGAIN:  # its jobs requeue themselves after that
+        return HOW_TO_RESUME if status.is_deserted else None
     limit = ledger.run_info.get("max_requeues", -1)
     if status.ended == EXIT_TRY_AGAIN and 0 <= limit <= ledger.sessions[-1].requeues:
         return f"the job has reached --max-requeues={limit}: to resume the run, submit it again with the same --run-dir"
     if status.ended == EXIT_TRY_AGAIN:
         return "the run can be resumed: unless it is in the queue again, submit it again with the same --run-dir"
     if status.ended in STOP_CODES:
-        return "to resume the run, submit it again with the same --run-dir"
+        return HOW_TO_RESUME
     return None
 
 
@@ -196,6 +199,8 @@ def _given_up(ledger: Ledger) -> str | None:
         return None
     has_several = len(ledger.state.replicas) > 1
     subject = f"replica {lost.replica}" if has_several else "the run"
+    if lost.lacked_nodes and ledger.state.array:  # the run's next job brings other nodes
+        return None
     if lost.lacked_nodes:
         spares = "more --spares" if ledger.run_info.get("spares") else "--spares"
         return f"{subject} lacked a node: with {spares}, it would have continued in the same job"

@@ -42,6 +42,7 @@ class EventContext:
         incidents: The incidents since the last RUN_STARTED.
         nodes: The Kubernetes node of each pod.
         is_protected: What the last statement of protection has said.
+        has_head_moved: Whether the controller is the first of a head that a leaving job has handed over.
     """
 
     def __init__(self) -> None:
@@ -51,6 +52,8 @@ class EventContext:
         self.incidents = IncidentTracker()
         self.nodes: dict[str, str] = {}
         self.is_protected = False
+        self.has_head_moved = False
+        self._is_handed_over = False
 
     def observe(self, event: Event) -> None:
         if event.kind is Kind.RUN_STARTED:
@@ -59,6 +62,11 @@ class EventContext:
             self.nodes[str(event.data.get("host"))] = str(event.data.get("node"))
         elif event.kind is Kind.PROTECTION:
             self.is_protected = bool(event.data.get("protected"))
+        elif event.kind is Kind.HEAD_STARTED:
+            self._is_handed_over = bool(self.state.array) and not event.data.get("silence")
+        elif event.kind is Kind.CONTROLLER_STARTED:
+            self.has_head_moved = self._is_handed_over and bool(event.data.get("adopted"))
+            self._is_handed_over = False
 
         before = self.state
         with contextlib.suppress(*MALFORMED):
@@ -131,6 +139,8 @@ class EventMessages:
                 return self._progress(event)
             case Kind.SAVE_ENDED:
                 return describe_save(event.data, names_writer=self._context.replica_count != 1 and not has_roles)
+            case Kind.CONTROLLER_STARTED if self._context.has_head_moved:
+                return f"the head has moved to {event.data.get('host', '?')}"
             case Kind.RUN_ENDED:
                 return describe_run_end(event.data, has_roles)
         if event.kind in FORMATTERS:

@@ -90,6 +90,9 @@ def _run_started(data: Data) -> str:
     replicas = data.get("replicas")
     if not isinstance(replicas, list):
         replicas = []
+    if data.get("jobs"):
+        shape = f"{data['jobs']} jobs share its {len(replicas)} replicas"
+        return f"run {data.get('name', '')} in job array {data.get('job_id', '?')} started: {shape}"
     node_count = sum(len(hosts) for hosts in replicas if isinstance(hosts, list))
     message = f"run {data.get('name', '')}"
     if data.get("job_id"):

@@ -100,6 +100,8 @@ def what_next(now: float, replica: Replica, policy: Policy, state: RunState) -> 
 
 
 def _next_without_node(replica: Replica, state: RunState) -> str:
+    if state.array and (replica.is_vacant or missing_nodes.is_stranded(replica, state)):
+        return "it starts when another job of the run has nodes for it"
     if replica.is_vacant:
         return "it starts when another job calls `slurm-ft join`"
     if missing_nodes.is_stranded(replica, state):
@@ -174,7 +176,8 @@ def _what_happened(status: RunStatus, ledger: Ledger, alive: bool | None, queue:
         what = "the run never started" if status.never_ran else "the run has not started yet"
         output.append(text.clean(f"{what}: {queue}" if queue else what))
     elif status.state(alive) == "DEAD":
-        output.append("the run is dead: its job ended, or its head process was killed")
+        jobs = "its jobs" if status.is_shared else "its job"
+        output.append(f"the run is dead: {jobs} ended, or its head process was killed")
     elif not _may_have_failed(status, ledger):
         output.append("nothing has failed")
     return output

@@ -15,7 +15,7 @@ from typing import TextIO
 
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.spec import Policy
-from slurm_ft.observe import text, training
+from slurm_ft.observe import shared_runs, text, training
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.status import (
@@ -57,6 +57,7 @@ def follow(
     mid_job: bool = False,
     columns: int | None = None,
     summary_follows: bool = False,
+    awaits_tasks: bool = False,
 ) -> int | None:
     """Prints a run's events until it ends, and returns its exit code. Returns None if `until` returns True first.
 
@@ -64,7 +65,8 @@ def follow(
     all. Events before byte `since` belong to earlier jobs and are skipped. `verbose` adds routine events to the
     milestones and incidents. With `mid_job`, the events before `since` belong to this job and were printed elsewhere.
     Without a terminal, the statement of protection is wrapped to `columns`, if given. If the caller's
-    `summary_follows`, a successful run leaves only the table's first lines on the terminal.
+    `summary_follows`, a successful run leaves only the table's first lines on the terminal. With
+    `awaits_tasks`, a shared run is followed until it has ended for all its jobs, or `until` says that none is left.
     """
     view = FollowingView(
         paths, out, is_tty, now, size, policy, EventFormatter(verbose, None if is_tty else columns), summary_follows
@@ -76,7 +78,8 @@ def follow(
         # Check before reading, so that no final event is missed.
         last = until is not None and until()
         view.show(source.poll())
-        if view.ended is not None:
+        goes_on = awaits_tasks and view.may_go_on
+        if view.ended is not None and not goes_on:
             return view.ended
         if last:
             return outcome.exit_code(paths, since)
@@ -110,6 +113,10 @@ class FollowingView:
         self._drawn = 0
         self._drawn_at = float("-inf")
         self.ended: int | None = None
+
+    @property
+    def may_go_on(self) -> bool:
+        return shared_runs.may_go_on(self._formatter.state)
 
     def catch_up(self, history: int) -> Follower:
         """Prints the last `history` lines for past events, and returns a follower positioned after them."""

@@ -24,7 +24,7 @@ from slurm_ft.errors import EXIT_DONE, RunFailed, RunFolderError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import joined_jobs, liveness, runs, text
+from slurm_ft.observe import joined_jobs, liveness, runs, shared_runs, text
 from slurm_ft.observe.joined_jobs import JoinedJobRow
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.liveness import holder
@@ -55,7 +55,7 @@ def _latest_job(paths: RunPaths, status: RunStatus) -> str:
         return status.job_id
     claim = liveness.holder(paths)
     if claim and claim.job_id:
-        return claim.job_id
+        return shared_runs.array_of(claim.job_id) if status.is_shared else claim.job_id
     if submitted := str(_submission(paths).get("job_id", "")):
         return submitted
     if in_name := runs.job_in_name(paths.root):
@@ -114,29 +114,43 @@ def possible_jobs(paths: RunPaths, status: RunStatus) -> list[str]:
     over = {array, *(job.job_id for job in status.jobs)} - {latest}
     if status.ended in requeue.FINISHED:  # only a new submission starts it again
         over |= {latest, *links_after(paths, latest)}
+    if status.is_shared and status.ended in shared_runs.FINAL_CODES:
+        over.add(latest)
     return [job for job in dict.fromkeys(jobs) if job and job not in over]
 
 
 def other_jobs(paths: RunPaths, status: RunStatus, job: str, cluster: str = "") -> tuple[str, ...]:
     """Returns the run's queued jobs besides `job` and its chain, last first, because one may wait for another."""
     jobs = [each for each in possible_jobs(paths, status) if each not in (job, *links_after(paths, job))]
-    queue = SlurmClient(cluster=cluster or cluster_of(os.environ)).queue(jobs)
+    queue = _query_queue(SlurmClient(cluster=cluster or cluster_of(os.environ)), jobs, status.is_shared)
     if isinstance(queue, Unreachable):
         return ()
+    queue = _jobs_of(status, queue)
     listed = [queue[each] for each in reversed(jobs) if each in queue]
     return tuple(array_id_of(paths, each.job_id) for each in listed if _is_yet_to_run(each, status))
+
+
+def _query_queue(client: SlurmClient, jobs: Sequence[str], lists_tasks: bool) -> dict[str, QueuedJob] | Unreachable:
+    return client.queue(jobs, "--array") if lists_tasks else client.queue(jobs)
+
+
+def _jobs_of(status: RunStatus, queue: dict[str, QueuedJob]) -> dict[str, QueuedJob]:
+    return shared_runs.arrays_as_jobs(queue, status.joined_jobs) if status.is_shared else queue
 
 
 def with_queues(statuses: Sequence[tuple[RunPaths, RunStatus]], now: float, cluster: str = "") -> list[RunStatus]:
     """Adds each run's queued and missed job. Queries Slurm at most once, and only about runs that are not running."""
     candidates = [possible_jobs(paths, status) if _is_idle(paths, status, now) else [] for paths, status in statuses]
     cluster = cluster or cluster_of(os.environ)
-    queue = SlurmClient(cluster=cluster, timeout=QUERY_TIMEOUT).queue([job for jobs in candidates for job in jobs])
+    client = SlurmClient(cluster=cluster, timeout=QUERY_TIMEOUT)
+    has_shared_run = any(status.is_shared for _, status in statuses)
+    response = _query_queue(client, [job for jobs in candidates for job in jobs], has_shared_run)
     results = []
     for (paths, status), jobs in zip(statuses, candidates, strict=True):
-        if isinstance(queue, Unreachable):
-            results.append(replace(status, queue_error=queue.reason) if jobs else status)
+        if isinstance(response, Unreachable):
+            results.append(replace(status, queue_error=response.reason) if jobs else status)
             continue
+        queue = _jobs_of(status, response)
         listed = [queue[job] for job in jobs if job in queue]
         is_awaited = bool(jobs) and status.started is None and _was_submitted_to(paths, cluster)
         never_ran = is_awaited and all(job.state.state.final for job in listed)
@@ -164,6 +178,8 @@ def _missed_job(paths: RunPaths, status: RunStatus, queue: Mapping[str, QueuedJo
 
 def _was_requeued(paths: RunPaths, status: RunStatus, job: QueuedJob | None) -> bool:
     """Returns whether the run's latest job was requeued after it had started the run. `job` is None if unlisted."""
+    if status.is_shared:  # `job` has not been in the run since it was last queued
+        return job is not None and job.requeues > 0
     if job is None:  # a head deletes this record when it starts the run
         return _record(paths.again).get("job_id") == status.job_id
     if job.requeues and not status.jobs:  # `list` has not read them
@@ -192,7 +208,23 @@ def with_queue(paths: RunPaths, status: RunStatus, now: float, cluster: str = ""
     status = with_queues([(paths, status)], now, cluster)[0]
     if status.queue_error:
         return status
+    if status.is_shared:
+        return _with_tasks(paths, status, now, cluster)
     return replace(status, joined_jobs=with_queued_joins(status.joined_jobs, cluster))
+
+
+def _with_tasks(paths: RunPaths, status: RunStatus, now: float, cluster: str) -> RunStatus:
+    """Adds the tasks that are yet to join a shared run."""
+    if status.ended in shared_runs.FINAL_CODES and not status.queued:
+        return status
+    array = status.queued.job_id if status.queued else job_of(paths, status)
+    tasks = SlurmClient(cluster=cluster or cluster_of(os.environ), timeout=QUERY_TIMEOUT).array_tasks(array)
+    if isinstance(tasks, Unreachable):
+        return status
+    is_idle = _is_idle(paths, status, now)
+    rows = shared_runs.with_tasks(status.joined_jobs, array, tasks, has_head=not is_idle)
+    is_deserted = is_idle and status.started is not None and not tasks and not status.queued
+    return replace(status, joined_jobs=rows, is_deserted=is_deserted)
 
 
 def with_queued_joins(rows: Sequence[JoinedJobRow], cluster: str = "") -> tuple[JoinedJobRow, ...]:
@@ -223,6 +255,8 @@ def _next_job(jobs: list[QueuedJob], status: RunStatus) -> QueuedJob | None:
 def _is_yet_to_run(job: QueuedJob, status: RunStatus) -> bool:
     if status.started is None or job.job_id != status.job_id:
         return not job.state.is_ending
+    if status.is_shared:  # `job` stands for a task that has not been in the run since it was last queued
+        return not job.state.state.final
     # A requeued job is COMPLETING at first, and an unrelated job may have got its ID, so the state is not enough.
     requeues = status.jobs[-1].requeues if status.jobs else 0
     return job.requeues > requeues and not job.state.state.final
@@ -340,11 +374,12 @@ class JobWatch:
         return self._ended
 
     def _run_is_alive(self) -> bool:
-        """Returns whether the run is alive in this job or in a later job of its chain."""
+        """Returns whether the run is alive in this job, in one of its tasks, or in a later job of its chain."""
         claim = holder(self._paths)
         if claim is None or claim.ended is not None:
             return False
-        same_chain = claim.job_id == self._job_id or claim.job_id in links_after(self._paths, self._job_id)
+        is_own = self._job_id in (claim.job_id, shared_runs.array_of(claim.job_id))
+        same_chain = is_own or claim.job_id in links_after(self._paths, self._job_id)
         with contextlib.suppress(OSError):
             return same_chain and time.time() - renewed_at(self._paths.lease, claim.epoch) <= STALE_SECONDS
         return False

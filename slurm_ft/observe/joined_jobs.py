@@ -13,6 +13,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.holdings import Stay
 from slurm_ft.observe.job_text import describe_refusal
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.sessions import SessionLedger
 from slurm_ft.slurm.reasons import explain_pending
 from slurm_ft.slurm.views import QueuedJob
 
@@ -26,18 +27,20 @@ ENDED = "ENDED"
 REFUSED = "REFUSED"
 SUBMITTED = "SUBMITTED"
 QUEUED = "QUEUED"
+STARTING = "STARTING"
 IN_RUN = (JOINED, LEAVING)
-AWAITED = (SUBMITTED, QUEUED)
+AWAITED = (SUBMITTED, QUEUED, STARTING)
 
 
 @dataclass(frozen=True)
 class JoinedJobRow:
-    """One stay of a job in a run whose head is in another job. A requeued job has a row for each.
+    """One stay of a job in a run that it does not own. A requeued job has a row for each.
 
     Attributes:
         job_id: The job's ID.
         state: `JOINED`, `LEAVING`, `LEFT`, `LOST`, `ENDED` (with the head's job), `REFUSED` or `QUEUED`. A job of
-            `--replenish` is `SUBMITTED` until it joins, unless Slurm is known to have it in the queue.
+            `--replenish` is `SUBMITTED` until it joins, unless Slurm is known to have it in the queue. A job of a
+            shared run is `STARTING` from getting its nodes until it joins.
         reason: Why it is in this state, for display.
         hosts: The nodes that it has given to the run.
         replicas: The replicas that it runs or, once it is gone, has run.
@@ -45,6 +48,7 @@ class JoinedJobRow:
         started: Since when it has held them for the run, as a Unix time.
         elapsed: Seconds from then to its end or the last update, or None if it has not joined.
         ends: Its time limit, as a Unix time.
+        requeues: How often it had been requeued before.
     """
 
     job_id: str
@@ -56,6 +60,7 @@ class JoinedJobRow:
     started: float | None = None
     elapsed: float | None = None
     ends: float | None = None
+    requeues: int = 0
 
 
 def rows_of(ledger: Ledger, updated: float | None = None) -> tuple[JoinedJobRow, ...]:
@@ -64,7 +69,8 @@ def rows_of(ledger: Ledger, updated: float | None = None) -> tuple[JoinedJobRow,
     for session in ledger.sessions:
         is_open = session is ledger.sessions[-1] and session.ended is None
         end = max(session.last, updated or 0.0) if is_open else session.last
-        rows += [_of_stay(stay, end, ledger.state if is_open else None) for stay in session.holdings.stays.values()]
+        state = ledger.state if is_open else None
+        rows += [_of_stay(stay, session, end, state) for stay in session.holdings.stays.values()]
         rows += map(_of_refusal, session.holdings.refusals)
     rows.sort(key=lambda row: row.started or 0.0)
     has_appeared = {row.job_id for row in rows}
@@ -72,7 +78,7 @@ def rows_of(ledger: Ledger, updated: float | None = None) -> tuple[JoinedJobRow,
     return *rows, *(JoinedJobRow(job, SUBMITTED, "--replenish has submitted it") for job in submitted)
 
 
-def _of_stay(stay: Stay, end: float, state: RunState | None) -> JoinedJobRow:
+def _of_stay(stay: Stay, session: SessionLedger, end: float, state: RunState | None) -> JoinedJobRow:
     """`end` is the last moment of the stay's session, and `state` is None if that is over."""
     job = stay.job
     why = job.departure.why.partition(": ")[2] if job.departure else ""  # without the job's name
@@ -86,16 +92,24 @@ def _of_stay(stay: Stay, end: float, state: RunState | None) -> JoinedJobRow:
         started=stay.started,
         elapsed=(job.left or end) - stay.started,
         ends=job.ends,
+        requeues=job.restarts,
     )
-    if job.left is not None or job.is_lost:
+    has_left_last = session.is_shared and session.ended is not None and job.departure is not None
+    if job.left is not None or job.is_lost or has_left_last:
         return row
     if state is None:
-        return replace(row, state=ENDED, reason=why or "the run has ended in the head's job")
+        return replace(row, state=ENDED, reason=why or _why_ended(session))
     replicas = tuple(replica.id for replica in state.replicas if state.job_of(replica) == job)
     if job.departure is not None:
         return replace(row, state=LEAVING, replicas=replicas)
     limit = f"its time limit is at {text.utc_time(job.ends)}" if job.ends else ""
     return replace(row, state=JOINED, reason=limit, replicas=replicas)
+
+
+def _why_ended(session: SessionLedger) -> str:
+    if not session.is_shared:
+        return "the run has ended in the head's job"
+    return "it has ended without notice" if session.ended is None else "the run has ended"
 
 
 def _of_refusal(event: Event) -> JoinedJobRow:
@@ -119,13 +133,13 @@ def with_queued(rows: Sequence[JoinedJobRow], queue: Mapping[str, QueuedJob]) ->
     submitted = {row.job_id for row in rows if row.state == SUBMITTED}
     # An unrelated job may have got the ID of one that has left, so the state is not enough.
     own = (job for job in listed.values() if job.requeues or job.job_id in submitted)
-    return keep_queued(rows, [_of_queued(job) for job in own if not job.state.state.running])
+    return keep_queued(rows, [of_queued(job) for job in own if not job.state.state.running])
 
 
 def keep_queued(rows: Sequence[JoinedJobRow], queried: Sequence[JoinedJobRow]) -> tuple[JoinedJobRow, ...]:
     """Adds the waiting jobs among the rows of a query, unless they have joined since."""
-    away = may_be_queued(rows)
-    queued = {row.job_id: row for row in queried if row.state == QUEUED and row.job_id in away}
+    present = {row.job_id for row in rows if row.state in IN_RUN}
+    queued = {row.job_id: row for row in queried if row.state in (QUEUED, STARTING) and row.job_id not in present}
     return *(row for row in rows if row.state != SUBMITTED or row.job_id not in queued), *queued.values()
 
 
@@ -134,10 +148,10 @@ def _has_ended(job: QueuedJob) -> bool:
     return job.state.state.final or job.state.cancelled
 
 
-def _of_queued(job: QueuedJob) -> JoinedJobRow:
+def of_queued(job: QueuedJob) -> JoinedJobRow:
     why = "Slurm is cleaning up its last nodes" if job.state.is_ending else explain_pending(job.reason, job.job_id)
     start = f"; expected start: {text.utc_time(job.expected_start)}" if job.expected_start else ""
-    return JoinedJobRow(job.job_id, QUEUED, f"{why}{start}")
+    return JoinedJobRow(job.job_id, QUEUED, f"{why}{start}", requeues=job.requeues)
 
 
 def cells(rows: Sequence[JoinedJobRow]) -> list[list[str]]:
@@ -169,10 +183,19 @@ def node_hours_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
     return [f"joined jobs held {hours:.2f} node hours"] if hours else []
 
 
-def summary_lines(rows: Sequence[JoinedJobRow]) -> list[str]:
+def describe_counts(rows: Sequence[JoinedJobRow]) -> str:
+    """Returns a text such as `3 jobs running, 1 queued`, or "" if there is no such job."""
+    running = sum(row.state in (*IN_RUN, STARTING) for row in rows)
+    queued = sum(row.state == QUEUED for row in rows)
+    if not running:
+        return f"{text.plural(queued, 'job')} queued" if queued else ""
+    return f"{text.plural(running, 'job')} running" + (f", {queued} queued" if queued else "")
+
+
+def summary_lines(rows: Sequence[JoinedJobRow], title: str) -> list[str]:
     """Returns one line on the jobs that are in the run or are waiting to join it, for views without the table."""
     current = [f"{row.job_id} ({row.state.lower()})" for row in rows if row.state in (*IN_RUN, *AWAITED)]
-    return [f"further jobs: {', '.join(current)}"] if current else []
+    return [f"{title}: {', '.join(current)}"] if current else []
 
 
 def to_json(rows: Sequence[JoinedJobRow]) -> dict[str, Any]:

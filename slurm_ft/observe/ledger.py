@@ -15,6 +15,7 @@ from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import from_event, from_record, join_commits, join_records
 from slurm_ft.core.events import Event, Kind, get_int, occurred_at
 from slurm_ft.core.jit import JitIndex
+from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.loss_curve import LossCurve
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState, State
@@ -152,6 +153,7 @@ class Ledger:
         job_id = str(event.data.get("job_id", ""))
         self.incidents.job_started(job_id)
         session = SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id)
+        session.is_shared = bool(self.state.array)
         session.requeues = get_int(event.data, "restart") or 0
         session.min_replicas = get_int(event.data, "min_replicas") or 1
         if self.sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
@@ -176,6 +178,8 @@ class Ledger:
             session.resume_notes.append(notes.text_of(event))
         elif event.kind is Kind.JOB_LEAVING:
             session.record_leave(self.state)
+        if session.is_shared:
+            session.record_handover(event)
         session.holdings.observe(event, self.state)
         votes: Sequence[Vote] = ()
         if event.kind is Kind.COMMITS:
@@ -192,7 +196,8 @@ class Ledger:
         """Returns whether an event begins to end an unfinished run, although no failure forces that."""
         if event.kind is Kind.STOP_REQUESTED and not before.is_mesh:  # a mesh records one after lost nodes, too
             is_resumable = self.state.stop_code in (EXIT_TRY_AGAIN, *STOP_CODES)
-            return is_resumable and not before.stop and not self.state.giving_up
+            is_forced = self.state.giving_up and not _do_all_jobs_leave(self.state)
+            return is_resumable and not before.stop and not is_forced
         if event.kind is Kind.RUN_ENDED and self.state.ended != EXIT_DONE:
             return not any(incident.outcome in (*NOT_RESUMED, "parted") for incident in self.incidents.of_job)
         return False
@@ -278,6 +283,12 @@ class Ledger:
         vote = Vote((event.replica,), commits, event.data.get("again") is True)
         self._record_vote(session, vote, [attempt] if attempt else [])
         return vote
+
+
+def _do_all_jobs_leave(state: RunState) -> bool:
+    """Returns whether the last jobs of a shared run are leaving it, and none of them because of a failure."""
+    causes = [job.departure.cause if job.departure else None for job in state.joined_jobs]
+    return bool(state.array and causes) and not {None, LeaveCause.LOST}.intersection(causes)
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:

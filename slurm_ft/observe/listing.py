@@ -58,7 +58,7 @@ def entries(folder: Path, now: float) -> list[ListedRun]:
 def _with_jobs(paths: RunPaths, status: RunStatus) -> RunStatus:
     """Spares a run in its first job the reading of its event log, which is slow for a long list."""
     claim = holder(paths)
-    is_first_job = claim is not None and claim.epoch == 1
+    is_first_job = claim is not None and claim.epoch == 1 and not status.is_shared
     return status if is_first_job else with_jobs(status, ledger_of(paths))
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.core import events
+from slurm_ft.observe.shared_runs import FINAL_CODES
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus
 from slurm_ft.run_folder import event_log, lease, outcome
 from slurm_ft.run_folder.lease import Claim
@@ -116,28 +117,36 @@ def session_start(paths: RunPaths, since: int, job_id: str = "") -> int | None:
 
 
 class ExitWatch:
-    """Follows the event log from byte `since`. `code` is the exit code of the latest job, or None while it runs."""
+    """Follows the event log from byte `since`. `code` is the exit code of the latest job, or None while it runs.
+
+    A shared run has a `code` only once it has ended for all its jobs.
+    """
 
     def __init__(self, paths: RunPaths, since: int = 0) -> None:
         self._events = event_log.Follower(paths.events, since)
+        self._is_shared = False
         self.code: int | None = None
 
     def poll(self) -> list[events.Event]:
         new_events = self._events.poll()
         for event in new_events:
-            if event.kind in (events.Kind.RUN_STARTED, events.Kind.RUN_ENDED):
-                self.code = event.data.get("code")
+            if event.kind is events.Kind.RUN_STARTED:
+                self._is_shared = bool(event.data.get("jobs"))
+                self.code = None
+            elif event.kind is events.Kind.RUN_ENDED:
+                code = event.data.get("code")
+                self.code = None if self._is_shared and code not in FINAL_CODES else code
         return new_events
 
 
 class EndedCheck:
-    """Callable that returns True once a run has ended or died. For callers that do not read the event log
+    """Callable that returns True once a run has ended, or `is_gone`. For callers that do not read the event log
     themselves."""
 
-    def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, paths: RunPaths, is_gone: Callable[[], bool]) -> None:
         self._exit_watch = ExitWatch(paths)
-        self._abandoned = AbandonedCheck(paths, now)
+        self._is_gone = is_gone
 
     def __call__(self) -> bool:
         self._exit_watch.poll()
-        return self._exit_watch.code is not None or self._abandoned()
+        return self._exit_watch.code is not None or self._is_gone()

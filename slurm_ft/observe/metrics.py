@@ -23,6 +23,7 @@ from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import KNOWN_CAUSES, LEFT_OUT, Incident
 from slurm_ft.observe.jobs import QUERY_INTERVAL, with_queue
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.shared_runs import may_go_on
 from slurm_ft.observe.status import MissedJob, RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import valid_unicode
@@ -117,8 +118,9 @@ class RunMetrics:
 
     @property
     def ended(self) -> bool:
-        """Whether the run had ended at the last `read`."""
-        return self._ledger.state.ended is not None
+        """Whether the run had ended at the last `read`, and if it is shared, for all its jobs."""
+        state = self._ledger.state
+        return state.ended is not None and not may_go_on(state)
 
     def _samples(self, now: float) -> Iterator[Sample]:
         state: dict[str, Any] = {}
@@ -174,9 +176,12 @@ def is_healthy(
 
 
 def _vacant_as_planned(ledger: Ledger) -> set[int]:
-    """Returns the replicas that have no nodes although nothing has failed."""
+    """Returns the replicas that have no nodes although nothing has failed, or because a shared run lacks a job."""
+    vacant = {replica.id for replica in ledger.state.replicas if replica.is_vacant}
+    if ledger.state.array:
+        return vacant
     failed = {incident.replica for incident in ledger.incidents.latest.values() if incident.outcome != "healed"}
-    return {replica.id for replica in ledger.state.replicas if replica.is_vacant} - failed
+    return vacant - failed
 
 
 def _of_run(run_status: RunStatus, alive: bool | None, ledger: Ledger) -> Iterator[Sample]:

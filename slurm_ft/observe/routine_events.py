@@ -38,6 +38,8 @@ def is_routine(event: Event, context: EventContext) -> bool:
         case Kind.AGENT_LOST if replica is not None and replica.failure is not None:
             is_told_by_failure = data.get("host") in words(replica.failure.what)
             return is_told_by_failure or bool(state.stop)
+        case Kind.ADOPTED:
+            return context.has_head_moved
         case Kind.DELAYED:
             until = get_number(data, "until") or 0.0
             return until - event.t < REPEAT_INTERVAL

@@ -157,6 +157,10 @@ def _search(run: str, known: list[Path]) -> Path | None:
     for folder in known:
         if by_job and run in _joined_ids(folder):
             return folder
+    array, _, task = run.partition("_")
+    for folder in known:
+        if by_job and task and array in _names(folder) and is_shared(RunPaths(folder)):
+            return folder
     return None
 
 
@@ -245,10 +249,18 @@ def roles_of(paths: RunPaths) -> tuple[str, ...]:
         return ()
 
 
+def is_shared(paths: RunPaths) -> bool:
+    """Returns whether `run.json` is that of a run with `--jobs`."""
+    with contextlib.suppress(RunFolderError, LookupError, TypeError):
+        return bool(read_json(paths.spec)["policy"]["jobs"] > 1)
+    return False
+
+
 def read(paths: RunPaths, now: float) -> RunReading:
     """Reads a run's status from `state.json`, or from the event log if that file is missing or damaged."""
     try:
         status = with_roles(from_state(read_json(paths.state)), roles_of(paths))
+        status = replace(status, is_shared=is_shared(paths))
     except RunFolderError as error:
         if not os.path.isfile(paths.events):
             errors = (error.message,) if lookup.exists(paths.state) else ()
@@ -316,6 +328,7 @@ def with_name(status: RunStatus, paths: RunPaths) -> RunStatus:
         return status
     with contextlib.suppress(RunFolderError):
         value = read_json(paths.spec)
+        status = replace(status, is_shared=status.is_shared or is_shared(paths))
         return replace(status, name=str(value.get("name", "")), cluster=str(value.get("cluster", "")))
     with contextlib.suppress(RunFolderError):
         value = read_json(paths.submitted)

@@ -15,6 +15,8 @@ from slurm_ft.observe.sessions import Attempt, SessionLedger
 
 Basis = Literal["commits", "progress", "time"]
 """What a run is measured by: torchft's votes, the reported training steps, or only the times of its attempts."""
+REPORT_DELAY = 2.0
+"""Seconds by which Slurm's SIGTERM may fail a vote before the log says that a job leaves."""
 
 
 class Window(NamedTuple):
@@ -50,6 +52,12 @@ class PlannedRestarts:
         if vote.commits.committed:  # the ranks have kept it to the end, so the checkpoint lacked it
             return vote in self._votes_of_stopped
         return self._session.stopped is not None and vote.commits.ended >= self._session.stopped
+
+    def has_failed_vote(self, segment: Segment) -> bool:
+        """Returns whether the segment has a failed vote, and a job of a shared run was leaving at that time."""
+        if not segment.has_failed:
+            return False
+        return any(segment.start <= t <= segment.end + REPORT_DELAY for t in self._session.handovers)
 
     def downtime(self, window: Window, uptimes: Mapping[tuple[int, int], Window]) -> float:
         """Returns the replica-seconds from the job's start, a move, a join or the stop until a replica trains or fails.
@@ -181,7 +189,9 @@ class SegmentCounter:
         for (start, vote, is_left_out, is_first), count in shared.items():
             for segment in _of_vote(start, vote, self._undone[vote], is_left_out, is_first):
                 if clipped := _clip(segment, start, window.end):
-                    if planned.has_discarded(vote):
+                    if planned.has_failed_vote(clipped):
+                        clipped = clipped.discarded_as_planned()._replace(has_failed=False)
+                    elif planned.has_discarded(vote):
                         clipped = clipped.discarded_as_planned()
                     self.segments[clipped] += count
         return uptimes

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
+from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.observe.holdings import Holdings
@@ -150,6 +151,10 @@ class SessionLedger:
     """Whether the batches of a failed step are trained again."""
     min_replicas: int = 1
     holdings: Holdings = field(default_factory=Holdings)
+    is_shared: bool = False
+    """Whether `job_id` is an array, all of whose tasks are joined jobs."""
+    handovers: list[float] = field(default_factory=list)
+    """When a job of a shared run has begun to leave, or has passed on the head. Either may fail a vote."""
 
     @property
     def last_progress(self) -> float | None:
@@ -184,6 +189,12 @@ class SessionLedger:
             job = state.job_of(state.replicas[number])
             if job is not None and job.departure is not None and not job.is_lost:
                 attempt.leaves_as_planned = True
+
+    def record_handover(self, event: Event) -> None:
+        is_leave = event.kind is Kind.JOB_LEAVING and event.data.get("cause") != LeaveCause.LOST
+        is_move = event.kind is Kind.HEAD_STARTED and not event.data.get("silence")
+        if self.ended is None and (is_leave or is_move):
+            self.handovers.append(event.t)
 
     def end_stopped_attempt(self, before: RunState, event: Event, after: RunState) -> None:
         """Ends the replica's attempt if its ranks stopped running with this event, for any reason."""

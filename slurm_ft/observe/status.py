@@ -146,6 +146,9 @@ class RunStatus:
         is_mesh: Whether the run is a mesh that its own program supervises. Only set together with `jobs`.
         missed: The job that was to continue the run, if the query for `queued` shows that it has not.
         joined_jobs: The further jobs that have joined the run, or were refused. Only set together with `jobs`.
+        is_shared: Whether the tasks of a job array share the run. `job_id` is then the array's, and each of `jobs` is
+            a time in which any task ran.
+        is_deserted: Whether the query for `queued` shows that no task is left to continue a shared run.
     """
 
     t: float | None
@@ -169,6 +172,8 @@ class RunStatus:
     is_mesh: bool = False
     missed: MissedJob | None = None
     joined_jobs: tuple[JoinedJobRow, ...] = ()
+    is_shared: bool = False
+    is_deserted: bool = False
 
     @property
     def roles(self) -> tuple[str, ...]:
@@ -340,7 +345,8 @@ def with_jobs(status: RunStatus, ledger: Ledger) -> RunStatus:
         jobs.append(row)
         previous_end = end
     joined = joined_jobs.keep_queued(joined_jobs.rows_of(ledger, status.t), status.joined_jobs)
-    return replace(status, jobs=tuple(jobs), joined_jobs=joined, is_mesh=ledger.state.is_mesh)
+    is_shared = bool(ledger.state.array) if ledger.sessions else status.is_shared
+    return replace(status, jobs=tuple(jobs), joined_jobs=joined, is_mesh=ledger.state.is_mesh, is_shared=is_shared)
 
 
 def _row_of(replica: Replica, ledger: Ledger, reason: str) -> ReplicaRow:
@@ -463,7 +469,8 @@ def describe_missed(status: RunStatus) -> str:
 
 def describe_next_jobs(status: RunStatus) -> list[str]:
     """Returns what Slurm says of the jobs after the latest one that has run."""
-    return [line for line in (describe_missed(status), describe_queue(status)) if line]
+    desertion = "no job of the run is left" if status.is_deserted else ""
+    return [line for line in (describe_missed(status), describe_queue(status), desertion) if line]
 
 
 def job_cells(status: RunStatus) -> list[list[str]]:
@@ -492,9 +499,11 @@ def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
         parts.append(f"job {job_id}")
     parts.append(shown_state(status, alive))
     if status.started is not None:
-        jobs = f" in {len(status.jobs)} jobs" if len(status.jobs) > 1 else ""
+        jobs = f" in {len(status.jobs)} jobs" if len(status.jobs) > 1 and not status.is_shared else ""
         parts.append(f"elapsed {text.elapsed(total_elapsed(status, now, alive))}{jobs}")
     parts.append(text.plural(total_restarts(status), "restart"))
+    if status.is_shared and (counts := joined_jobs.describe_counts(status.joined_jobs)):
+        parts.append(counts)
     age = status.age(now)
     if status.ended is None and age is not None and age > STALE_SECONDS:
         parts.append(f"no update for {age:.0f} s" if age < 600 else f"no update for {text.elapsed(age)}")

@@ -2,21 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import SlurmFTError
 from slurm_ft.observe.jobs import JobWatch
-from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Unreachable
 from slurm_ft.slurm.reasons import explain_pending
-from slurm_ft.util.files import read_json
-
-
-def is_shared_run(paths: RunPaths) -> bool:
-    with contextlib.suppress(SlurmFTError):
-        return RunSpec.from_json(read_json(paths.spec)).policy.is_shared
-    return False
 
 
 class ArrayWatch(JobWatch):

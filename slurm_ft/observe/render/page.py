@@ -212,14 +212,20 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         return answer("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
     active = "running" if status.roles else "training"  # a Monarch program need not report steps
     down = [row for row in rows if row.state not in (active.upper(), "TRAINING", "DONE", "FINISHED")]
+    vacant = [row for row in down if status.is_shared and not row.hosts]  # as usual while some jobs are queued
+    if len(vacant) < len(rows):
+        down = [row for row in down if row not in vacant]
     if not down and status.notes:
         return answer("warn", "It is training, but slowed by a straggler", status.notes[0])
+    if not down and vacant:
+        training_rows = f"{len(rows) - len(vacant)} of {len(rows)} replicas"
+        return answer("good", f"Yes, it is training with {training_rows}", "the others have no job at the moment")
     if not down:
         return answer("good", f"Yes, {'it is' if len(rows) == 1 else f'all {len(rows)} replicas are'} {active}")
     first = with_role(down[0].id, down[0].role)
     reason = (f"replica {first}: " if len(rows) > 1 else "") + (down[0].reason or down[0].state)
-    if len(down) < len(rows):
-        return answer("warn", f"{len(rows) - len(down)} of {len(rows)} replicas are {active}", reason)
+    if up := sum(row not in down and row not in vacant for row in rows):
+        return answer("warn", f"{up} of {len(rows)} replicas are {active}", reason)
     starting = not data.incidents and all(row.state != "FAILED" for row in rows)
     if starting:
         return answer("warn", "It is starting", reason)

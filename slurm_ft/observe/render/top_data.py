@@ -109,7 +109,8 @@ class Watch:
             stale = liveness.stale_warning(self.paths, run_status, now, alive)
             summary = training.summarize(self._ledger, run_status, alive)
             is_dead = run_status.state(alive) == "DEAD"
-            further_jobs = joined_jobs.summary_lines(run_status.joined_jobs)
+            title = "jobs" if run_status.is_shared else "further jobs"
+            further_jobs = joined_jobs.summary_lines(run_status.joined_jobs, title)
             return View(
                 now=now,
                 status=run_status,
@@ -171,7 +172,8 @@ class Watch:
         next_jobs = "; ".join(status.describe_next_jobs(self._queried))
         self._queue = next_jobs or describe_job(self.paths, self._queried) or ""
         is_in_job = run_status.started is not None and run_status.ended is None
-        if is_in_job and (job := job_of(self.paths, run_status)):
+        has_time_limit = is_in_job and not run_status.is_shared  # a shared run outlives each of its jobs
+        if has_time_limit and (job := job_of(self.paths, run_status)):
             response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
             if isinstance(response, JobView) and isinstance(response.time_left, int):
                 self._ends = now + response.time_left

@@ -213,7 +213,7 @@ def test_run_whose_head_exited_before_any_event_is_abandoned(tmp_path: Path) -> 
 def test_ended_check_resets_when_the_run_resumes(tmp_path: Path) -> None:
     events = failed_run()
     paths = write_run(tmp_path / "r", events)
-    over = liveness.EndedCheck(paths, lambda: T0)
+    over = liveness.EndedCheck(paths, is_gone=lambda: False)
     assert over()
     with paths.events.open("a") as file:
         file.write(next(event for event in events if event.kind is Kind.RUN_STARTED).to_line())

@@ -269,10 +269,11 @@ def test_array_is_gone_only_with_its_last_task(monkeypatch, other, is_gone):
 
 def test_submit_follows_the_run_into_the_next_job(monkeypatch, capsys):
     ended = Event(T0 + 9, Kind.RUN_ENDED, None, {"code": 75, "why": ""})
-    paths = write_run(Path("r"), [*failed_run()[:-1], ended])
+    events = [replace(e, data={**e.data, "jobs": 2}) if e.kind is Kind.RUN_STARTED else e for e in failed_run()]
+    paths = write_run(Path("r"), [*events[:-1], ended])
 
     def start_next_job(self):
-        if "waiting for another job" in capsys.readouterr().err:
+        if "run ended with exit code 75" in capsys.readouterr().out:
             with paths.events.open("a") as file:
                 file.writelines(replace(event, t=event.t + 100).to_line() for event in healed_run())
         return False

@@ -15,7 +15,7 @@ from slurm_ft.head.session import open_run
 from slurm_ft.observe.jobs import submitted_jobs
 from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm.client import SlurmClient, SubmittedJob
+from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable, cluster_of
 from slurm_ft.submit.chain import record_chain
 from slurm_ft.util import lookup
 from slurm_ft.util.files import write_json
@@ -60,13 +60,24 @@ def reserve_run_folder(run_dir: str, spec: RunSpec | None = None) -> Iterator[No
     paths.create()
     if spec is not None and lookup.exists(paths.spec):
         open_run(paths, spec)
-    clear_stop(paths)
+    if not _is_stop_pending(paths):
+        clear_stop(paths)
     try:
         yield
     except BaseException:
         if is_new:
             paths.remove_empty()
         raise
+
+
+def _is_stop_pending(paths: RunPaths) -> bool:
+    """Returns whether a stop request names a job that may still read it. The head of any other job discards it."""
+    try:
+        jobs = paths.stop.read_text(errors="replace").split()
+    except OSError:
+        return False
+    queue = SlurmClient(cluster=cluster_of(os.environ)).queue(jobs)
+    return isinstance(queue, Unreachable) or any(not job.state.state.final for job in queue.values())
 
 
 @contextlib.contextmanager

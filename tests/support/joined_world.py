@@ -54,6 +54,13 @@ class JoinedWorld(World):
         source = {"phase": "healed", "source": "peer", "source_step": self.step}
         self.take(Kind.PHASE, replica, attempt=self.replica(replica).attempt, rank=0, **source)
 
+    def admit(self, job: str, replica: int, *hosts: str, steps: int) -> JoinedWorld:
+        """Lets a job join, whose replica heals at once and trains so many steps."""
+        self.offer(job, *hosts)
+        self.heal(replica)
+        self.train(steps)
+        return self
+
     def begin_leave(self, job: str, cause: LeaveCause, why: str, within: float = 60.0, **more: bool) -> None:
         self.supervisor.perform(BeginLeave(f"stay-{job}", cause, why, within, **more))
         self.supervisor.act()

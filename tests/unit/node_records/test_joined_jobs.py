@@ -21,10 +21,7 @@ def failures(world):
 def joined(*spares):
     world = JoinedWorld(own=4, hosts=2)
     world.train(9)
-    world.offer("4712", "extra0", "extra1", *spares)
-    world.heal(4)
-    world.train(19)
-    return world
+    return world.admit("4712", 4, "extra0", "extra1", *spares, steps=19)
 
 
 def test_the_nodes_of_a_joined_job_are_in_use_until_they_leave():

@@ -62,10 +62,7 @@ def joined(**layout):
 
 def rejoin(world, job="4713"):
     world.train(10)
-    world.offer(job, *(f"other{index}" for index in range(world.hosts)))
-    world.heal(2)
-    world.train(5)
-    return world
+    return world.admit(job, 2, *(f"other{index}" for index in range(world.hosts)), steps=5)
 
 
 def left_and_replaced():

@@ -114,6 +114,7 @@ class Agent:
         self._proxy = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse: str | None = None  # the proxy's URL, if the run has a Lighthouse
         self._donor = RankDonor(type="donor", exists=False, replica_0=None)  # as of the controller's last reply
+        self._has_left_quorum = False
         self._orphaned = False
         self._time_limit_warned = False
         self._mesh_stop: tuple[str, int] | None = None
@@ -512,7 +513,7 @@ class Agent:
     def _on_ack(self, ack: Ack) -> None:
         """Applies the controller's reply to a heartbeat."""
         self._proxy.fenced = False  # the controller has not replaced this node
-        self._proxy.set_muted(ack.get("left_out", self._proxy.is_muted))
+        self._proxy.set_muted(self._has_left_quorum or ack.get("left_out", self._proxy.is_muted))
         self._link.outbox.acknowledge(int(ack.get("got", 0)))
         self._donor["exists"] = bool(ack.get("has_donor"))
         self._donor["replica_0"] = ack.get("replica_0", self._donor["replica_0"])
@@ -536,6 +537,9 @@ class Agent:
         self._link.send({"type": "description", "peer": await self._description})
 
     def _on_shutdown(self, message: Shutdown) -> None:
+        if self._attempt.pauses.holds_up_peers:  # their wait would otherwise include the exit of the ranks
+            self._has_left_quorum = True
+            self._proxy.set_muted(True)
         waits_for_jit = message.get("jit", True) and message["grace"] > 0
         if not waits_for_jit:
             self._attempt.jit.cancel()

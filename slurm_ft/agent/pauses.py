@@ -29,6 +29,11 @@ class Pauses:
     def serves_stops(self) -> bool:
         return bool(self._ranks_for_stops)
 
+    @property
+    def holds_up_peers(self) -> bool:
+        """Whether a rank has paused between two sync steps, so that the next quorum waits for it."""
+        return self._method == Method.PEERS and self._has_paused
+
     def request(self, id: str, method: str) -> None:
         """Asks the ranks to pause. An empty `id` lets them continue."""
         if id != self._id:

@@ -130,6 +130,7 @@ class Manager(ManagerBase):
     _catch_up = CatchUp()  # a PeerCatchUp in a run, if this is the rank's first Manager
     _server = DeferredServer()
     _last_sync_state = SyncState()
+    _is_past_pause = False  # from `before_passes` until the quorum request
 
     heals = 0
     syncs = 0
@@ -450,16 +451,29 @@ class Manager(ManagerBase):
 
     # --- Moves, shutdown and errors ----------------------------------------------------------------------------------
 
-    def _pause_for_move(self) -> None:
-        """Pauses between a committed sync step and the next quorum, if this replica is to move.
+    def before_passes(self) -> None:
+        """Pauses now instead of in the next `start_quorum`, for a loop that computes before its quorum.
 
-        The vote itself would be too early: the script may still have a checkpoint or the final model to write. It is
-        enough that rank 0 pauses, because a replica joins a quorum only with all its ranks.
+        The Lighthouse waits for a stopped replica until its heartbeat expires. The peers' passes then fill that time.
+        """
+        self._hold_if_requested()
+        self._is_past_pause = True
+
+    def _pause_for_move(self) -> None:
+        """Pauses between a committed sync step and the next quorum, if this replica is to move or to leave.
+
+        The vote itself would be too early: the script may still have a checkpoint or the final model to write.
         """
         if pause.requested(pause.CHECKPOINT):
             saver = local_saver()
             if saver is not None:
                 saver.answer_if_written()
+        if not self._is_past_pause:
+            self._hold_if_requested()
+        self._is_past_pause = False
+
+    def _hold_if_requested(self) -> None:
+        """It is enough that rank 0 pauses, because a replica joins a quorum only with all its ranks."""
         move = pause.requested(pause.PEERS)
         if not move:
             return
@@ -550,7 +564,7 @@ class Manager(ManagerBase):
     def _begin_sync_step(self) -> None:
         """Forgets the last sync step, and checks an interval's work before a peer can heal from it.
 
-        In per-step training, a replica that is to move pauses here.
+        In per-step training, a replica that is to move pauses here, unless its loop calls `before_passes`.
         """
         self._aborted_groups.clear()
         self._unchecked_device = None

@@ -1,6 +1,7 @@
 """Jobs join a run and leave it. judge.py and job_judge.py in tests/simulations/virtual/replicas check every run."""
 
 import signal
+from itertools import pairwise
 
 import pytest
 
@@ -13,6 +14,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.run_folder import lease
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.invariants import MAX_IDLE
+from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas.jobs import Moment, Visit
 from tests.simulations.virtual.replicas.search import Plan, play
 from tests.simulations.virtual.replicas.training import Script, replicating
@@ -22,10 +24,10 @@ HAS_MISSED_START = Moment("begins step 1")
 """An earlier job might take part in the first quorum, and would then need no heal."""
 
 
-def run(*visits, strikes=(), code=0, replicas=2, vacant=1, steps=20, **script):
-    """Returns a training of steps that take a second, in which all the strikes and endings have happened."""
+def run(*visits, strikes=(), code=0, replicas=2, vacant=1, steps=20, step_seconds=1.0, **script):
+    """Returns a training in which all the strikes and endings have happened."""
     visits = [visit._replace(arrives=HAS_MISSED_START) if visit.arrives == Moment() else visit for visit in visits]
-    script = Script(replicas=replicas, vacant=vacant, steps=steps, step_seconds=1.0, visits=visits, **script)
+    script = Script(replicas=replicas, vacant=vacant, steps=steps, step_seconds=step_seconds, visits=visits, **script)
     training = play(1, Plan(script, list(strikes)))
     assert {strike.kind for strike in strikes} <= set(training.faults.injected)
     assert list(training.queue.endings.values()) == [visit.ending for visit in visits if visit.ending]
@@ -51,6 +53,19 @@ def test_a_job_joins_and_leaves_after_a_commit(ending, cause, nodes):
     assert cluster.events(Kind.LEAVE_PAUSED, 1)
     assert causes(cluster) == [cause]
     assert cluster.attempts() == [1, 1]
+
+
+def test_the_peers_compute_while_the_lighthouse_waits_for_a_replica_that_has_left():
+    """By step 18, the peers report their commits only in heartbeats. The script's handler delays its exit.
+
+    Two of the three replicas stay, because a minority would also wait for a renewal of the lease.
+    """
+    visit = Visit(ending="leave", ends=Moment("begins step 18"))
+    training = run(visit, replicas=3, steps=23, step_seconds=1.25, uses_steps=True, on_sigterm="exit")
+    assert training.cluster.events(Kind.LEAVE_PAUSED, 2)
+    began = training.cluster.events(Kind.JOB_LEAVING)[0].t - UNIX_TIME
+    commits = pairwise(sorted(training.judge.committed_at.values()))
+    assert max(later - earlier for earlier, later in commits if later > began) < 1.5
 
 
 def test_a_job_leaves_before_its_time_limit_and_returns_after_its_requeue():

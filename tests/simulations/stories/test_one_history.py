@@ -69,7 +69,7 @@ def test_random_faults(seed):
 
 
 def test_restarted_replica_shows_its_peers_step_with_their_weights():
-    script = Script(steps=STEPS, step_seconds=1.0, nodes=2, previews_weights=True)
+    script = Script(steps=STEPS, step_seconds=1.0, nodes=2, uses_steps=True)
     training = play(1, Plan(script, [Strike("kill rank", "begins step 3")]))
     assert training.code == 0
     assert training.previews >= script.nodes

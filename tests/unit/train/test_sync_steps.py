@@ -19,6 +19,7 @@ from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer import gradients
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer
+from slurm_ft.train.replicas.optimizer.loop import Loop
 from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
@@ -220,9 +221,18 @@ def test_only_rank_0_pauses_for_a_move_and_only_after_a_commit(manager, monkeypa
     manager.committed = committed
     manager.current_step.return_value = 8
 
-    Manager._pause_for_move(manager)
+    Manager._hold_if_requested(manager)
 
     assert pause.hold.mock_calls == pauses
+
+
+def test_the_loop_of_steps_can_pause_before_each_iteration_but_not_after_the_last():
+    loop = Mock(_total=2, _seed=None)
+    sync = loop._optimizer.sync
+    sync.current_step.side_effect = range(3)
+
+    assert [sync.begin_iteration.call_count for _ in Loop._remaining_steps(loop, Mock())] == [1, 2]
+    assert sync.begin_iteration.call_count == 2
 
 
 def test_only_a_stall_that_exceeds_the_limit_raises_it():

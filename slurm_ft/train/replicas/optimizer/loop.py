@@ -156,6 +156,7 @@ class Loop:
 
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
             with saver.runner.postponing() if saver else contextlib.nullcontext():
+                sync.begin_iteration()
                 yield step
 
             self._end_iteration(step, votes)

@@ -98,6 +98,9 @@ class Step(abc.ABC):
     def complete_preview(self) -> None:  # noqa: B027 (only a replica with peers has a preview)
         """Makes sure that the weights belong to `current_step`. This is a collective."""
 
+    def begin_iteration(self) -> None:  # noqa: B027 (only a replica with peers pauses here)
+        """Runs before each iteration of `optimizer.steps`, when the script has finished with the previous step."""
+
     def data(self) -> State:
         """Returns the loaders' positions at `current_step`."""
         preview = self.active_preview()

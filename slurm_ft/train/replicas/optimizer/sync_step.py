@@ -126,6 +126,9 @@ class SyncStep(Step):
         else:
             preview.withhold()
 
+    def begin_iteration(self) -> None:
+        self.manager.before_passes()
+
     def preview_for_peer(self) -> dict[str, torch.Tensor]:
         return peer_copy(self.state, self._summarize())
 

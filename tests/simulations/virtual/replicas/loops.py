@@ -180,7 +180,7 @@ class OptimizerLoop(Loop):
         return self._replicated.manager
 
     def begin(self):
-        if not self.script.previews_weights:
+        if not self.script.uses_steps:
             return
         self._replicated.sync.loop_total = self.script.steps
         self._replicated.sync.complete_preview()
@@ -191,6 +191,8 @@ class OptimizerLoop(Loop):
         return self._replicated.current_step()
 
     def train(self):
+        if self.script.uses_steps:
+            self._replicated.sync.begin_iteration()
         is_preview = self.current_step() != self.witness.state.step  # the batch belongs to the peers' weights
         gradient = self.run_passes()
         self.witness.set_gradient(None if is_preview else gradient)

@@ -60,7 +60,7 @@ class Plan(NamedTuple):
 
 
 def plan_of(seed):
-    """Returns the plan of a seed. The search adds `comparing_weights`, and to an odd seed `previewing_weights`."""
+    """Returns the plan of a seed. The search adds `comparing_weights`, and to an odd seed `using_steps`."""
     plan = draw(seed)
     if seed in SEEDS_WITH_JOBS:
         return with_jobs(seed, plan)
@@ -80,9 +80,9 @@ def comparing_weights(plan):
     return Plan(replace(plan.script, compares_weights=True), plan.strikes)
 
 
-def previewing_weights(plan):
-    """Adds the copy of the weights that `optimizer.steps` fetches. It changes the course of a seed too."""
-    return Plan(replace(plan.script, previews_weights=True), plan.strikes)
+def using_steps(plan):
+    """Adds the copy of the weights and the early pause of `optimizer.steps`. They change the course of a seed too."""
+    return Plan(replace(plan.script, uses_steps=True), plan.strikes)
 
 
 def draw(seed):
@@ -395,7 +395,7 @@ def main():
         gc.collect()
         plan = comparing_weights(plan_of(seed))
         if seed % 2:
-            plan = previewing_weights(plan)
+            plan = using_steps(plan)
         if options.story:
             print(plan, flush=True)
         try:

@@ -110,7 +110,7 @@ class Script:
         min_replica_size: That of a script with its own Manager, or 0 for the run's `min_replicas`.
         broken_mounts: The replicas that can write only the final model.
         compares_weights: Whether the ranks send fingerprints of their weights.
-        previews_weights: Whether a joining ReplicatedOptimizer first fetches a peer's weights, as under `steps()`.
+        uses_steps: Whether a ReplicatedOptimizer previews a peer's weights and pauses early, as under `steps()`.
         on_sigterm: How its own handler of SIGTERM ends it after the step: by "exit" with code 0, or by a "break" out
             of `optimizer.steps`.
         visits: The jobs that join the run.
@@ -152,7 +152,7 @@ class Script:
     min_replica_size: int = 0
     broken_mounts: tuple[int, ...] = ()
     compares_weights: bool = False
-    previews_weights: bool = False
+    uses_steps: bool = False
     on_sigterm: str = ""
     corruptions: tuple[Corruption, ...] = ()
     delays: tuple[Delay, ...] = ()

@@ -148,7 +148,8 @@ class Job:
 
     def _turn_into_outage(self, job: JoinedJob, unexplained: list[CountedFailure]) -> None:
         """Blames no node for the latest losses in a job that is lost as a whole."""
-        lost = [found for found in self.findings if found.cause is Cause.NODE_LOST and found.node in job.hosts]
+        since_join = (found for found in self.findings if found.t >= job.since)  # another job may have had its nodes
+        lost = [found for found in since_join if found.cause is Cause.NODE_LOST and found.node in job.hosts]
         latest = max((found.t for found in (*lost, *unexplained)), default=0.0)
         for found in (*lost, *unexplained):
             if latest - found.t >= OUTAGE_WINDOW:

@@ -58,3 +58,14 @@ def test_a_node_that_was_lost_long_before_its_job_keeps_the_blame():
     world.train(100)
     world.lose("4712", 4)
     assert failures(world) == [("extra1", "node_lost", 1), ("", "outage", 1)]
+
+
+def test_a_lost_job_does_not_excuse_what_its_node_has_done_in_another():
+    world = JoinedWorld(own=5, vacant=0)
+    world.take(Kind.AGENT_UNREACHABLE, 4, host="node4")
+    world.take(Kind.HOST_REMOVED, host="node4")
+    world.exit(4)
+    world.admit("4712", 4, "extra0", steps=100)
+    world.offer("4713", "node4")
+    world.lose("4713")
+    assert failures(world) == [("node4", "node_lost", 1)]

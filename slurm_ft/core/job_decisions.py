@@ -235,6 +235,8 @@ def _wait_before_stop(now: float, replica: Replica, departure: Departure, state:
     if departure.is_signaled and replica.done_ranks:  # its script exits by itself
         return None
     is_only_starting = replica.state is State.RUNNING and not replica.held_steps
+    if is_only_starting and replica.paused_step is not None:
+        return None
     if is_only_starting or not state.uses_torchft:
         # It may be in a quorum already, whose vote would fail without it.
         has_peers = any(peer.state in RANKS_RUN and not state.departure_of(peer) for peer in state.replicas)

@@ -468,19 +468,22 @@ class Manager(ManagerBase):
             saver = local_saver()
             if saver is not None:
                 saver.answer_if_written()
-        if not self._is_past_pause:
+        if not self._is_past_pause or self.joining:
             self._hold_if_requested()
         self._is_past_pause = False
 
     def _hold_if_requested(self) -> None:
-        """It is enough that rank 0 pauses, because a replica joins a quorum only with all its ranks."""
+        """It is enough that rank 0 pauses, because a replica joins a quorum only with all its ranks.
+
+        A replica that is `joining` pauses too: its first quorum would cost the peers a heal, and might outlast its job.
+        """
         move = pause.requested(pause.PEERS)
         if not move:
             return
-        can_pause = self._catch_up.has_peers and self.committed and self._view.rank == 0
-        if can_pause:
+        is_between_quorums = self.committed or self.joining
+        if self._catch_up.has_peers and is_between_quorums and self._view.rank == 0:
             with self._timer.waiting():
-                pause.hold(move, self.current_step() - 1)
+                pause.hold(move, -1 if self.joining else self.current_step() - 1)
 
     def shutdown(self, wait: bool = True) -> None:
         """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""

@@ -55,6 +55,15 @@ def test_a_job_joins_and_leaves_after_a_commit(ending, cause, nodes):
     assert cluster.attempts() == [1, 1]
 
 
+@pytest.mark.parametrize("loop", ["optimizer", "titan", "diloco"])
+def test_a_replica_that_is_still_compiling_leaves_without_entering_a_quorum(loop):
+    visit = Visit(arrives=Moment("begins step 3"), ending="leave", ends=Moment("", 6.0))
+    cluster = run(visit, loop=loop, compile_seconds=8.0, steps=8 if loop == "diloco" else 20).cluster
+    assert cluster.events(Kind.RANKS_STARTED, 1)
+    assert not cluster.events(Kind.QUORUM, 1)
+    assert cluster.events(Kind.REPLICA_VACATED, 1)
+
+
 def test_the_peers_compute_while_the_lighthouse_waits_for_a_replica_that_has_left():
     """By step 18, the peers report their commits only in heartbeats. The script's handler delays its exit.
 

@@ -1,6 +1,7 @@
 """Checks what joined jobs cost a run, and what the run costs them. The rules of judge.py apply besides."""
 
 from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
 from tests.simulations.virtual.invariants import MAX_IDLE
 from tests.simulations.virtual.kernel import UNIX_TIME
 
@@ -62,7 +63,9 @@ class JobJudge:
     def _check_no_failure(self):
         state = self._cluster.state()
         for replica in state.replicas:
-            assert not replica.failures, f"replica {replica.id} has failed: {replica.failure}"
+            # A replica that is still joining when its peers finish has nobody to heal from, as after a crash.
+            was_too_late = replica.reason_code is Reason.PEERS_FINISHED and replica.committed is None
+            assert replica.failures <= was_too_late, f"replica {replica.id} has failed: {replica.failure}"
             assert not replica.restarts, f"replica {replica.id} has used its restart budget"
         assert not state.bad_hosts, f"the run blames {state.bad_hosts}"
 

@@ -152,7 +152,7 @@ def _measured_jobs(sessions: Sequence[SessionLedger], basis: Basis) -> list[_Mea
     """Returns the sessions from the first that has trained."""
     jobs: list[_MeasuredJob] = []
     for session in sessions:
-        start = session.started if jobs else _first_progress(session, basis)
+        start = session.held_since(jobs[-1].session.last) if jobs else _first_progress(session, basis)
         if start is None:
             continue
         is_live = session.ended is None and session is sessions[-1]

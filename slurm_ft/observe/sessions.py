@@ -156,6 +156,11 @@ class SessionLedger:
     handovers: list[float] = field(default_factory=list)
     """When a job of a shared run has begun to leave, or has passed on the head. Either may fail a vote."""
 
+    def held_since(self, previous_end: float) -> float:
+        """Returns when the session's first job got its nodes. A job of a shared run may wait long for the lease."""
+        arrivals = [stay.started for stay in self.holdings.stays.values()] if self.is_shared else []
+        return min(self.started, max(previous_end, min(arrivals, default=self.started)))
+
     @property
     def last_progress(self) -> float | None:
         return max((a.newest for a in self.attempts.values() if a.newest is not None), default=None)

@@ -332,12 +332,13 @@ def with_jobs(status: RunStatus, ledger: Ledger) -> RunStatus:
     for session in ledger.sessions:
         is_open = session is ledger.sessions[-1] and session.ended is None
         end = max(session.last, status.t or 0.0) if is_open else session.last
+        started = session.started if previous_end is None else session.held_since(previous_end)
         row = JobRow(
             job_id=session.job_id,
             requeues=session.requeues,
-            started=session.started,
-            elapsed=end - session.started,
-            waited=None if previous_end is None else max(0.0, session.started - previous_end),
+            started=started,
+            elapsed=end - started,
+            waited=None if previous_end is None else max(0.0, started - previous_end),
             restarts=status.restarts if session.restarts is None else session.restarts,
             exit_code=session.code,
             end_reason=session.end_reason,

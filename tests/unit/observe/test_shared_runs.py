@@ -286,6 +286,15 @@ def test_goodput_counts_only_the_nodes_that_were_held():
     assert ledger.sessions[0].stopped == stop.t
 
 
+def test_wait_for_the_lease_is_no_time_in_the_queue():
+    first = ended("left").recorded
+    second = later(ended("finished").recorded, 1000)
+    early = [replace(e, data={**e.data, "age": 40.0}) if e.kind is Kind.JOB_JOINED else e for e in second]
+    prompt, late = (report.compute(Ledger([*first, *events])) for events in (second, early))
+    assert late.goodput.possible - prompt.goodput.possible == pytest.approx(2 * 40, abs=0.1)
+    assert prompt.status.jobs[1].waited - late.status.jobs[1].waited == pytest.approx(40, abs=0.1)
+
+
 def test_vote_that_fails_as_a_job_is_cancelled_is_no_cost_of_failures():
     world = SharedWorld()
     world.begin_leave("101", LeaveCause.PREEMPTED, "it received SIGTERM", within=0.0)

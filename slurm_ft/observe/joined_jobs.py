@@ -99,7 +99,7 @@ def _of_stay(stay: Stay, session: SessionLedger, end: float, state: RunState | N
         return row
     if state is None:
         return replace(row, state=ENDED, reason=why or _why_ended(session))
-    replicas = tuple(replica.id for replica in state.replicas if state.job_of(replica) == job)
+    replicas = tuple(replica.id for replica in state.replicas if state.job_of(replica) is state.jobs.get(job.id, job))
     if job.departure is not None:
         return replace(row, state=LEAVING, replicas=replicas)
     limit = f"its time limit is at {text.utc_time(job.ends)}" if job.ends else ""

@@ -121,6 +121,17 @@ def test_status_lists_each_stay_a_refusal_and_a_job_that_will_be_back(tmp_path, 
     assert "further jobs: 4713 (joined), 4712 (queued)" in Watch(paths).poll().notes
 
 
+def test_a_leaving_job_shows_the_replicas_that_it_still_has(tmp_path):
+    world = JoinedWorld(vacant=2)
+    world.offer("4712", "extra0", "extra1")
+    world.heal(2)
+    world.heal(3)
+    world.train(2)
+    world.leave("4712", 2)
+    row = rows(call("status", write_run(tmp_path / "run", world.recorded).root))[-1]
+    assert row.startswith("4712 LEAVING extra[0-1] 3 ")
+
+
 @pytest.mark.parametrize(("state", "shown"), [("PENDING", ["QUEUED"]), ("RUNNING", ["SUBMITTED"]), ("CANCELLED", [])])
 def test_the_job_of_replenish_has_one_row_until_it_joins(tmp_path, slurm, state, shown):
     def states():

@@ -258,7 +258,7 @@ def _show_and_follow(
     verbose = options["verbose"]
     code = follow_run(submitted.paths, job_id, cluster, submitted.cluster, since, verbose, is_script, is_shared)
     has_failed = 0 < code < 128  # higher codes stand for signals
-    if has_failed and uses_slurm:  # a setup line may have failed without ending the script
+    if has_failed and uses_slurm and not is_shared:  # a setup line may have failed without ending the script
         logs = SlurmClient(cluster=submitted.cluster).log_files(job_id)
         if logs:
             click.echo(f"job log: {logs[-1]}", err=True)

@@ -18,6 +18,7 @@ from slurm_ft.join import guard, shared, task_end
 from slurm_ft.join.seat import Claimant, Seat
 from slurm_ft.join.service import Candidate
 from slurm_ft.launch.base import Session
+from slurm_ft.observe.shared_runs import FINAL_CODES
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.placement import head_address
@@ -49,7 +50,7 @@ def _leave(run_folder: str, stay: str, job_id: str) -> None:
     print_status(f"job {job_id}: {outcome.why}")
     if ended is not None:
         task_end.after_run(claimant, outcome, ended, has_script=False)
-    elif outcome.run_code is None or not task_end.is_final(outcome.run_code):
+    elif outcome.run_code not in FINAL_CODES:
         task_end.after_stay(claimant, outcome)
 
 

@@ -20,6 +20,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.session import clean_up_after_success
+from slurm_ft.observe.shared_runs import array_of
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.lease import Claim, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
@@ -62,10 +63,6 @@ class Claimant:
         return None
 
 
-def array_of(task: str) -> str:
-    return task.partition("_")[0]
-
-
 class Seat:
     """This job's place in the election, for one stay.
 
@@ -83,6 +80,10 @@ class Seat:
     @property
     def is_held(self) -> bool:
         return self._term is not None and not self._term.done()
+
+    @property
+    def was_taken(self) -> bool:
+        return self._term is not None
 
     def take(self, lease: Lease, is_new_session: bool = False) -> None:
         self._term = asyncio.ensure_future(self._run_head(lease, is_new_session))

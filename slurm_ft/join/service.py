@@ -191,7 +191,8 @@ class JobService:
         """Ends a job that has not joined in time, or that must leave and has no controller to arrange that."""
         leave = self._ending.request
         if leave is not None:
-            is_unanswered = not leave["within"] and self._link.silence() > CHECK_LEASE_AFTER
+            is_arranged = self._has_joined and self._link.silence() <= CHECK_LEASE_AFTER
+            is_unanswered = not leave["within"] and not is_arranged
             if is_unanswered or not self._is_checked or self._ending.is_interrupted:
                 self._end(f"this job leaves: {leave['why']}", LeaveCause(leave["cause"]))
         is_waiting = self._is_checked and not self._has_joined

@@ -25,11 +25,12 @@ from slurm_ft.head.session import begin_shared_session
 from slurm_ft.join import fit, stay, task_end
 from slurm_ft.join.event_copy import copying_events
 from slurm_ft.join.guard import guarding
-from slurm_ft.join.seat import Claimant, JobLog, Seat, array_of
+from slurm_ft.join.seat import Claimant, JobLog, Seat
 from slurm_ft.join.service import Candidate, JobService, Outcome
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.all_gpus import release_holder
 from slurm_ft.launch.slurm.srun_command import array_task
+from slurm_ft.observe.shared_runs import FINAL_CODES, array_of
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.lease import Claim, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
@@ -60,15 +61,15 @@ def take_part(paths: RunPaths, spec: RunSpec, location: HeadLocation, job_log: J
         since = time.monotonic()
         turn = _wait_for_turn(claimant)
         if turn.code is not None:
-            return task_end.follow_end(turn.code)
+            return task_end.follow_end(claimant, turn.code)
         outcome, ended = asyncio.run(_stay(claimant, turn, since))
         print_status(outcome.why)
-        if ended is not None:
-            return task_end.after_run(claimant, outcome, ended)
-        # A job that has arrived while the others were stopping begins the next session.
-        has_missed_session = outcome.run_code is not None and not outcome.has_joined
-        must_ask_lease = outcome.run_code not in (None, EXIT_TRY_AGAIN)  # the head's job may die before it says so
+        # A job that has arrived while the others were stopping begins the next session, also if it has ended theirs.
+        has_missed_session = outcome.run_code is not None and not outcome.has_joined and not turn.is_new_session
         is_free = outcome.cause in (None, LeaveCause.LOST) and (outcome.may_rejoin or has_missed_session)
+        if ended is not None and not (is_free and ended == EXIT_TRY_AGAIN):
+            return task_end.after_run(claimant, outcome, ended)
+        must_ask_lease = outcome.run_code not in (None, EXIT_TRY_AGAIN)  # the head's job may die before it says so
         if not is_free and not must_ask_lease:
             return task_end.after_stay(claimant, outcome)
 
@@ -85,9 +86,9 @@ def _wait_for_turn(claimant: Claimant) -> _Turn:
         unchanged = watch.unchanged(time.monotonic(), claim)
         if claim is not None:
             is_own = array_of(claim.job_id) == claimant.array
-            if is_own and claim.ended is not None and task_end.is_final(claim.ended):
+            if is_own and claim.ended is not None and claim.ended in FINAL_CODES:
                 return _Turn(code=claim.ended)
-            if _is_free(claim, unchanged):
+            if _is_free(claim, unchanged, claimant.spec.policy.head_timeout):
                 if turn := _claim(claimant, claim, unchanged):
                     return turn
             elif previous not in (None, claim) and claim.beat >= leases.CONTROLLER_BEAT_OFFSET:
@@ -105,11 +106,11 @@ def _newest_claim(paths: RunPaths) -> Claim | None:
     return None
 
 
-def _is_free(claim: Claim, unchanged: float) -> bool:
-    """A claim may be empty only because its claimant is still writing it."""
+def _is_free(claim: Claim, unchanged: float, head_timeout: float) -> bool:
+    """A claim is not renewed until its job has prepared the session. It may even be empty while it is being written."""
     if not claim.epoch or claim.ended is not None or claim.is_resigned:
         return True
-    return unchanged > CONTROLLER_START_TIMEOUT
+    return unchanged > (head_timeout if claim.beat else CONTROLLER_START_TIMEOUT)
 
 
 def _claim(claimant: Claimant, current: Claim, silence: float) -> _Turn | None:
@@ -138,14 +139,15 @@ def _has_open_session(claimant: Claimant) -> bool:
             return False
     state = last_state(paths)
     if state.ended is not None:
-        return task_end.is_final(state.ended) and state.array == claimant.array
+        return state.ended in FINAL_CODES and state.array == claimant.array
     if not state.joined_jobs:
         return False
     tasks = SlurmClient().array_tasks(claimant.array)
     if isinstance(tasks, Unreachable):
         return True
     running = {(name, task.requeues) for name, task in tasks.items() if task.state.state.running}
-    return any((job.task, job.restarts) in running for job in state.joined_jobs)
+    ending = {name for name, task in tasks.items() if task.state.is_ending}  # these may be saving until the SIGKILL
+    return any((job.task, job.restarts) in running or job.task in ending for job in state.joined_jobs)
 
 
 # --- One stay --------------------------------------------------------------------------------------------------------
@@ -179,7 +181,7 @@ def _unless_head(seat: Seat) -> Callable[[str], None]:
     """The head's job logs all events, including its own."""
 
     def say(line: str) -> None:
-        if not seat.is_held and not seat.is_over.is_set():
+        if not seat.was_taken:
             print_status(line)
 
     return say

@@ -14,13 +14,14 @@ import time
 from functools import partial
 
 from slurm_ft.core.job_state import LeaveCause
-from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, EXIT_USAGE, STOP_CODES, SlurmFTError
+from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.head import dependents
 from slurm_ft.head.head import print_status
-from slurm_ft.head.requeue import FINISHED, RequeueFailed, RetryBudget, requeue_job
+from slurm_ft.head.requeue import RequeueFailed, RetryBudget, requeue_job
 from slurm_ft.head.session_ending import summarize_last_session
 from slurm_ft.join.seat import Claimant
 from slurm_ft.join.service import Outcome
+from slurm_ft.observe.shared_runs import FINAL_CODES
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import event_log, linked_files
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
@@ -35,11 +36,6 @@ CANCEL_WAIT = 10.0
 MIN_VAIN_STAYS = 3
 
 
-def is_final(code: int) -> bool:
-    """Returns whether a session's exit code ends all jobs. After any other, the next job tries again, as in a chain."""
-    return code in FINISHED or code in STOP_CODES or code == EXIT_USAGE
-
-
 def follow_end(code: int) -> int:
     """Ends a job after another has ended the run with `code`. Returns an exit code that stops the job's script."""
     print_status(f"another job has ended the run, with exit code {code}")
@@ -50,12 +46,8 @@ def follow_end(code: int) -> int:
 
 def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool = True) -> int:
     """Ends the job whose head has ended the session with `code`. Returns the job's exit code."""
-    if is_final(code):
-        if code == EXIT_DONE:
-            dependents.redirect([claimant.array], claimant.location.job_id, SlurmClient())
-        if code == EXIT_DONE and not has_script:
-            release_dependents(claimant.location.job_id, print_status)
-        _cancel_other_tasks(claimant)
+    if code in FINAL_CODES:
+        _end_array(claimant, code, has_script)
     for line in exit_summary(claimant.paths, code):
         print(line, file=sys.stderr)
     if code == EXIT_TRY_AGAIN:
@@ -64,10 +56,15 @@ def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool 
     return code
 
 
-def _cancel_other_tasks(claimant: Claimant) -> None:
+def _end_array(claimant: Claimant, code: int, has_script: bool) -> None:
+    """Asks for the tasks first, because only that query waits for a Slurm that is unreachable."""
     client = SlurmClient()
     retries = RetryBudget()
     tasks = retries.call(partial(client.array_tasks, claimant.array))
+    if code == EXIT_DONE:
+        dependents.redirect([claimant.array], claimant.location.job_id, client)
+    if code == EXIT_DONE and not has_script:
+        release_dependents(claimant.location.job_id, print_status)
     if isinstance(tasks, Unreachable):
         print_status(f"the run's other jobs cannot be cancelled, and will end as soon as they start: {tasks.reason}")
         return

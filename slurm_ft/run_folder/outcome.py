@@ -33,7 +33,9 @@ def unlogged_exit_code(paths: RunPaths, job_id: str) -> int | None:
     A failure counts only on a full disk. Elsewhere, the missing event means that the head has crashed.
     """
     claim = lease.newest_if_readable(paths.lease)
-    if claim is None or claim.ended is None or claim.job_id != job_id:
+    if claim is None or claim.ended is None:
+        return None
+    if job_id not in (claim.job_id, claim.job_id.partition("_")[0]):  # the head of a shared run is in one of its tasks
         return None
     return claim.ended if claim.ended == EXIT_DONE or is_full(paths) else None
 

@@ -75,7 +75,7 @@ class Failure:
         consequence: Such a symptom that this failure has caused.
         number: Counts the replica's failures in this job.
         link: The node cannot communicate with the others.
-        requested: The client of a mesh has asked for the restart.
+        requested: The client of a mesh has asked for the restart, or the controller, to have a checkpoint loaded.
         explanation: The verdict of hang_verdict.py, if any.
     """
 

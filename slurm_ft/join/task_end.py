@@ -1,7 +1,7 @@
 """Ends one job of a shared run: requeues it, or ends the whole job array with the run.
 
 Slurm never satisfies `afterok` on an array of which a task has been cancelled. So the job that ends the run makes the
-dependent jobs wait for itself alone.
+dependent jobs wait for itself alone. If Slurm is ending that job, or it dies first, another takes its place.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from slurm_ft.observe.shared_runs import FINAL_CODES
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import event_log, linked_files
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
+from slurm_ft.slurm.views import Preemption
 from slurm_ft.submit.batch_step import cancel_job_if_stopped
 from slurm_ft.submit.takeover import release_dependents
 from slurm_ft.util.files import read_number
@@ -36,16 +37,24 @@ CANCEL_WAIT = 10.0
 MIN_VAIN_STAYS = 3
 
 
-def follow_end(code: int) -> int:
-    """Ends a job after another has ended the run with `code`. Returns an exit code that stops the job's script."""
+def follow_end(claimant: Claimant, code: int) -> int:
+    """Ends a job after another has ended the run with `code`. Returns the job's exit code."""
     print_status(f"another job has ended the run, with exit code {code}")
     time.sleep(CANCEL_WAIT)
+    with contextlib.suppress(OSError):
+        if code == EXIT_DONE and _claim_success(claimant):
+            _end_array(claimant, code, has_script=True)
+            return code
     cancel_job_if_stopped(EXIT_CANCELLED, os.environ)
     return code or EXIT_CANCELLED
 
 
 def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool = True) -> int:
     """Ends the job whose head has ended the session with `code`. Returns the job's exit code."""
+    with contextlib.suppress(OSError):  # then no other job can claim it either
+        if code == EXIT_DONE and not _claim_success(claimant):
+            print_status("the training has finished, and another job of the run will exit with 0")
+            return EXIT_CANCELLED
     if code in FINAL_CODES:
         _end_array(claimant, code, has_script)
     for line in exit_summary(claimant.paths, code):
@@ -56,8 +65,22 @@ def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool 
     return code
 
 
+def _claim_success(claimant: Claimant) -> bool:
+    """Returns whether this is the one job that exits with 0. One that Slurm is ending could not. Raises OSError."""
+    client = SlurmClient()
+    task = claimant.location.job_id
+    view = RetryBudget().call(partial(client.job, task))
+    if isinstance(view, JobView) and (view.state.is_ending or isinstance(client.preemption(task), Preemption)):
+        return False
+    try:
+        claimant.paths.success_mark(claimant.array).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
 def _end_array(claimant: Claimant, code: int, has_script: bool) -> None:
-    """Asks for the tasks first, because only that query waits for a Slurm that is unreachable."""
+    """Cancels the other tasks. The query for them comes first, because only that waits for an unreachable Slurm."""
     client = SlurmClient()
     retries = RetryBudget()
     tasks = retries.call(partial(client.array_tasks, claimant.array))

@@ -15,6 +15,7 @@ secret/                     mode 0700: CURVE keys, the controller's address, cac
 control/                    requests from `inject` and `stop`, one file each
 jobs/<x>.json               like session.json, for a joined job
 jobs/<task>.vain            how often in a row a job of a shared run has started without training
+jobs/<array>.done           created by the one job of a shared run that exits with 0
 replenish/<job>.log         the output of a job that --replenish has submitted
 keepers/<host>.json         the address of each node's keeper
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
@@ -130,6 +131,9 @@ class RunPaths:
 
     def joined_session(self, job: str) -> Path:
         return self.root / "jobs" / f"{job}.json"
+
+    def success_mark(self, array: str) -> Path:
+        return self.root / "jobs" / f"{array}.done"
 
     def vain_stays(self, task: str) -> Path:
         return self.root / "jobs" / f"{task}.vain"

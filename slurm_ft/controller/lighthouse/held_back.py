@@ -203,5 +203,5 @@ class HeldBack:
         what = f"it must load the newer checkpoint of training step {state.saved_steps[SHARED]}"
         for number, attempt in state.running.items():
             if number == proposal.sender or number in proposal.quorum:
-                self._supervisor.record(Kind.RANK_FAILED, number, attempt=attempt, rank=None, what=what)
+                self._supervisor.record(Kind.RANK_FAILED, number, attempt=attempt, rank=None, what=what, requested=True)
         return what

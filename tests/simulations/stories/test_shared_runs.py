@@ -14,7 +14,7 @@ from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas.arrays import ENDING
 from tests.simulations.virtual.replicas.jobs import Moment, Visit
 from tests.simulations.virtual.replicas.search import Plan, play
-from tests.simulations.virtual.replicas.training import Script
+from tests.simulations.virtual.replicas.training import Script, replicating
 
 SECOND = Visit(arrives=Moment("resumes"))
 """It arrives once the first job has the head."""
@@ -23,12 +23,15 @@ WAITING = Visit(arrives=Moment("never"))
 BOTH_TRAIN = "begins step 10"
 
 
-def run(*visits, strikes=(), code=0, replicas_per_job=1, steps=14, **script):
-    """Returns a training of steps that take a second, in which all the strikes have happened."""
+def shared_script(*visits, replicas_per_job=1, steps=14, **script):
     replicas = len(visits) * replicas_per_job
     script = Script(replicas, vacant=replicas, steps=steps, step_seconds=1.0, visits=visits, **script)
-    script = replace(script, is_shared=True, default_timeouts=True)
-    training = play(1, Plan(script, list(strikes)))
+    return replace(script, is_shared=True, default_timeouts=True)
+
+
+def run(*visits, strikes=(), code=0, **script):
+    """Returns a training of steps that take a second, in which all the strikes have happened."""
+    training = play(1, Plan(shared_script(*visits, **script), list(strikes)))
     assert {strike.kind for strike in strikes} <= set(training.faults.injected)
     assert training.code == code
     return training
@@ -76,6 +79,17 @@ def test_a_job_that_arrives_during_the_stop_begins_the_next_session():
     training = run(last, Visit(arrives=Moment("writes a checkpoint")), write_seconds=8.0, steps=8)
     assert states(training) == ["FAILED", "COMPLETED"]
     assert len(training.cluster.sessions) == 2
+
+
+def test_a_job_that_waits_for_a_long_stop_is_requeued_before_its_time_limit():
+    with replicating(1, shared_script(Visit(), WAITING, write_seconds=50.0, save_within=120.0)) as training:
+        cluster = training.cluster
+        cluster.join(["node0"], id="8", task="7_0")
+        cluster.trains(0)
+        cluster.paths.stop.touch()
+        late = cluster.join(["node1"], id="7", task="7_1", time_limit=40, may_requeue=True)
+        cluster.until(lambda: late.state != "RUNNING")
+        assert late.state == "REQUEUED"
 
 
 def test_a_session_that_resumes_after_the_last_step_finishes_the_run():
@@ -126,6 +140,11 @@ def test_the_last_copy_on_a_dead_node_is_awaited_only_until_slurm_ends_its_job()
     training = run(only, Visit(arrives=Moment(ENDING)), save_every=3, steps=6)
     finished = training.cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME
     assert finished < training.queue.started[0].ended_at + 60
+
+
+def test_another_job_exits_with_0_if_that_of_the_head_is_cancelled_at_the_end():
+    first = Visit(ending="cancel", ends=Moment("has written the final model"))
+    assert states(run(first, SECOND)) == ["CANCELLED", "COMPLETED"]
 
 
 def test_a_stop_ends_all_jobs():

@@ -1,6 +1,7 @@
 """Checks a run that the tasks of a job array share. The rules of judge.py apply besides."""
 
 from slurm_ft.core.events import Kind
+from slurm_ft.core.state import FREE
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas.job_judge import LOCAL_KILLS, JobJudge
@@ -44,16 +45,28 @@ class ArrayJudge(JobJudge):
         if code != 0:
             return
         if not winners:
-            assert self._has_lost_last_script(), "the training has finished, but no job exits with 0"
+            assert self._has_lost_last_script() or self._has_lost_all_tasks(), (
+                "the training has finished, but no job exits with 0"
+            )
             return
+        assert winners[0].state == "COMPLETED", f"{winners[0]} exits with 0, but is {winners[0].state}"
         dependency = self._cluster.slurm.dependency
-        is_unreachable = self._cluster.was_just_isolated(winners[0].allocated[0])
-        assert dependency == f"afterok:{winners[0].task}" or is_unreachable, f"the next job waits for {dependency}"
+        assert dependency == f"afterok:{winners[0].task}", f"the next job waits for {dependency}"
 
     def _has_lost_last_script(self):
         """Returns whether the head that has ended the run was that of a heir, whose job has no script any more."""
-        head = self._cluster.kernel.processes[self._cluster.events(Kind.HEAD_STARTED)[-1].data["pid"]]
+        head = self._cluster.kernel.processes[self._cluster.all_events(Kind.HEAD_STARTED)[-1].data["pid"]]
         return head.job.allocated[0] not in head.job.hosts
+
+    def _has_lost_all_tasks(self):
+        return all(map(self._has_cause_to_end, self._cluster.slurm.tasks))
+
+    def _has_cause_to_end(self, job):
+        is_wanted = self._training.queue.endings.get(job) in FINAL_ENDINGS
+        has_heir = job.script is not None and job.script.host not in job.hosts
+        was_killed = self._judge.has_killed(job.script) and not has_heir
+        was_cut_off = job.state == "TIMEOUT" and job.script.host in self._nodes_of("cut", "freeze node")
+        return is_wanted or was_killed or was_cut_off
 
     def _check_lost_tasks(self):
         """Until the run has ended, only the user, a kill or the lack of a route to Slurm ends a task for good."""
@@ -62,13 +75,7 @@ class ArrayJudge(JobJudge):
         for job in cluster.slurm.tasks:
             if job.ended_at is None or job.ended_at >= ended or job.state in QUEUED:
                 continue
-            is_wanted = self._training.queue.endings.get(job) in FINAL_ENDINGS
-            has_heir = job.script.host in self._nodes_of("kill node") and job.state != "TIMEOUT"
-            was_killed = self._judge.has_killed(job.script) and not has_heir
-            was_cut_off = job.state == "TIMEOUT" and job.script.host in self._nodes_of("cut", "freeze node")
-            assert is_wanted or was_killed or was_cut_off, (
-                f"{job} is {job.state} before the end of the run, and does not return"
-            )
+            assert self._has_cause_to_end(job), f"{job} is {job.state} before the end of the run, and does not return"
 
     def _nodes_of(self, *kinds):
         return {fault.host for fault in self._judge.faults if fault.kind in kinds}
@@ -124,7 +131,9 @@ class ArrayJudge(JobJudge):
             commits = self._cluster.events(Kind.COMMIT, event.replica, attempt=event.data["attempt"], committed=True)
             assert not commits, f"replica {event.replica} has failed: {event.data['what']}"
         for replica in state.replicas:
-            assert not replica.restarts, f"replica {replica.id} has used its restart budget: {replica.failure}"
+            assert all(level == FREE for _, level in replica.restarts), (
+                f"replica {replica.id} has used its restart budget: {replica.failure}"
+            )
         assert not state.bad_hosts, f"the run blames {state.bad_hosts}"
 
     def _check_stop(self):

@@ -74,12 +74,19 @@ def loaded_from_disk(judge, older, newer):
     return older.state in judge.training.disk.values() and not (older.committed_at or others or is_healed)
 
 
+def finished_after_sigterm(judge, older, newer):
+    """A script with its own Manager has exited with 0 after the SIGTERM of its job. It has declared no final save, so
+    the controller cannot tell that from an early exit, and the run trains the last steps again."""
+    return judge.training.script.has_own_manager and older.has_finished and bool(left_with_job_at(judge, older))
+
+
 SECOND_RESULT = (
     loaded_from_disk,
     commit_in_flight,
     commit_unreported,
     controller_silent,
     own_writer_repeats,  # before others that apply too, because `own_repeat_stopped` looks for it
+    finished_after_sigterm,
     failed_holder,
     outage_timeout,
 )
@@ -176,7 +183,12 @@ def model_unreported(judge, model, other):
     return bool(lost) and (are_gone or are_known_rivals) and not is_known
 
 
-REPLACED_MODEL = (model_unreported,)
+def written_after_sigterm(judge, model, other):
+    """The run has trained the last steps again under `finished_after_sigterm`."""
+    return "finished_after_sigterm" in judge.exempted
+
+
+REPLACED_MODEL = model_unreported, written_after_sigterm
 
 # The run fails, although it has enough nodes and its writes succeed.
 

@@ -39,6 +39,8 @@ class Faults(faults.Faults):
     def _begin(self, kind, host, victims):
         training = self._loop
         training.judge.struck(kind, host, victims)
+        if kind == "kill join" and training.script.is_shared and victims == self._kernel.living("join"):
+            training.judge.struck(kind, host, self._kernel.living("rank"))  # Slurm ends them, and no head is left
         if kind in ("link-error", "link-silent", "all-links-error", "all-links-silent"):
             nodes = [each for job in self._cluster.slurm.running for each in job.allocated]
             hosts = nodes if kind.startswith("all") else [host]

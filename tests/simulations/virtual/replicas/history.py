@@ -42,6 +42,7 @@ class Attempt:
         self.hosts = set(self.host_of_rank.values())
         self.witnesses = []
         self.committed_at = {}  # by state
+        self.started_at = self.processes[0].kernel.now
         self.ended_at = None
         self.has_finished = False
         self.was_killed = False

@@ -47,7 +47,10 @@ class Judge:
 
     @property
     def _holders(self):
-        return [attempt for attempt in self.attempts.values() if not attempt.has_ended or attempt.has_finished]
+        """A replica that has finished binds only its own session."""
+        session = self.cluster.sessions[-1]
+        attempts = self.attempts.values()
+        return [each for each in attempts if not each.has_ended or (each.has_finished and each.session == session)]
 
     def _require_exemption(self, violation, candidates, *case):
         name = next((each.__name__ for each in candidates if each(self, *case)), None)
@@ -161,9 +164,11 @@ class Judge:
             assert not (has_trained and has_crashed) or was_struck or is_planned, f"{attempt} crashes without a fault"
 
     def _was_stopped(self, attempt):
-        """Returns whether it was stopped after the training. A rank may notice its sibling's SIGTERM before its own."""
-        stops = self.cluster.events(Kind.STEP_ENDING, attempt.replica, reason_code="peers_finished")
-        return any(stop.t - UNIX_TIME <= attempt.ended_at for stop in stops)
+        """Returns whether it was stopped in order. A rank may notice its sibling's SIGTERM before its own."""
+        reasons = ("peers_finished", "leave", "nodes_lost")
+        stops = self.cluster.all_events(Kind.STEP_ENDING, attempt.replica)
+        times = [stop.t - UNIX_TIME for stop in stops if stop.data["reason_code"] in reasons]
+        return any(attempt.started_at <= at <= attempt.ended_at for at in times)
 
     def _check_healthy_run(self, code):
         """Pauses and slow copies restart no replica. Within the promised limits, they cost no heal and no batch."""

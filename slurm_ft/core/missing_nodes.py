@@ -62,6 +62,8 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
         return not others_can_save
     if holders.is_needed_as_donor(replica, state):
         return True  # a spare would have no peer to heal from
+    if state.save and any(peer.is_donor and state.departure_of(peer) for peer in state.replicas):
+        return False  # its other nodes may hold up the quorum, without which a peer cannot save before it leaves
     # Without enough spares, stopping the ranks gains nothing.
     offered = lending.with_loans(now, replica, state, policy).spares
     reserved = sum(len(other.suspects) for other in state.replicas if other.state in ACTIVE)

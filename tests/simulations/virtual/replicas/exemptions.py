@@ -183,12 +183,16 @@ def model_unreported(judge, model, other):
     return bool(lost) and (are_gone or are_known_rivals) and not is_known
 
 
-def written_after_sigterm(judge, model, other):
-    """The run has trained the last steps again under `finished_after_sigterm`."""
-    return "finished_after_sigterm" in judge.exempted
+def own_model_undeclared(judge, model, other):
+    """A script with its own Manager has finished after its SIGTERM, or during the stop of an earlier session. That
+    looks like an early exit, so the run has trained the last steps again."""
+    sessions = [attempt.session for attempt in judge.attempts.values() if attempt.state == model]
+    is_of_earlier_session = bool(sessions) and max(sessions) < judge.cluster.sessions[-1]
+    was_taken_for_exit = is_of_earlier_session or "finished_after_sigterm" in judge.exempted
+    return judge.training.script.has_own_manager and was_taken_for_exit
 
 
-REPLACED_MODEL = model_unreported, written_after_sigterm
+REPLACED_MODEL = model_unreported, own_model_undeclared
 
 # The run fails, although it has enough nodes and its writes succeed.
 

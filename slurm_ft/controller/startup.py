@@ -168,7 +168,7 @@ class SessionStartup:
         slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
         jobs: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
         if spec.policy.is_shared:
-            jobs = {"jobs": spec.policy.jobs, "replica_size": spec.replica.hosts}
+            jobs = {"jobs": spec.policy.jobs, "replica_size": spec.replica.hosts, "torchft": previous.uses_torchft}
         roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
         submitit: dict[str, Any] = {"submitit": True} if is_submitit(spec.replica) else {}
         replenish: dict[str, Any] = {} if replenish_obstacle(spec) else {"replenish": spec.policy.replenish}

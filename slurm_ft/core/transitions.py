@@ -98,7 +98,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         started=event.t,
         spares=tuple(data.get("spares", ())),
         saved_steps={int(owner): step for owner, step in data.get("saved_steps", {}).items()},
-        uses_torchft=bool(array and data.get("trained")),  # a session that resumes at the last step forms no quorum
+        uses_torchft=bool(data.get("torchft")),  # a shared run that resumes at the last step forms no quorum
         trained=bool(data.get("trained")),
         trained_earlier=bool(data.get("trained")),
         differed_earlier=bool(data.get("differed")),

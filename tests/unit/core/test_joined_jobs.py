@@ -242,6 +242,20 @@ def test_a_program_without_torchft_ends_if_it_was_started_with_absent_replicas()
     assert world.code == 93
 
 
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_shared_run_refuses_a_program_without_torchft_also_if_all_jobs_run(has_trained):
+    world = World(0)
+    shared = {"job_id": "7", "jobs": 2, "replica_size": 1, "trained": has_trained, "torchft": False}
+    world.take(Kind.RUN_STARTED, replicas=[[], []], ranks_per_host=1, **shared)
+    for replica in range(2):
+        arrive(world, f"7_{replica}", f"node{replica}")
+        world.up(replica)
+    assert not world.supervisor.state.uses_torchft
+    world.take(Kind.SEPARATE)
+    world.settle()
+    assert world.code == 93
+
+
 def test_only_a_job_whose_replica_has_committed_counts_as_having_trained():
     world = with_joined_replica()
     leave(world, "a", within=0.0)

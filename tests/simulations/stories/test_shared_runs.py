@@ -136,10 +136,10 @@ def test_the_job_after_a_killed_one_begins_a_session_and_waits_for_no_state():
 
 
 def test_the_last_copy_on_a_dead_node_is_awaited_only_until_slurm_ends_its_job():
-    only = Visit(ending="kill node", ends=Moment("begins step 5"), then=WAITING)
-    training = run(only, Visit(arrives=Moment(ENDING)), save_every=3, steps=6)
+    strikes = [Strike("kill rank", BOTH_TRAIN, host="node0"), Strike("kill node", "resumes", host="node1")]
+    training = run(Visit(), SECOND._replace(then=WAITING), strikes=strikes, save_every=4, steps=12)
     finished = training.cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME
-    assert finished < training.queue.started[0].ended_at + 60
+    assert finished < training.queue.started[1].ended_at + 60
 
 
 def test_another_job_exits_with_0_if_that_of_the_head_is_cancelled_at_the_end():

@@ -126,6 +126,10 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     if _has_final_weights(replica, state) or _is_needed_for_result(replica, state, policy):
         return None
 
+    departure = state.departure_of(replica)
+    if departure is not None and now >= departure.due:  # its job has no time for the grace period
+        return PEERS_FINISHED
+
     # Replicas may train on after the first has finished, and any of them may overtake the report of this one's commit.
     ago = now - max(state.first_done, state.last_departure)
     return _why_overdue(ago, replica, state, policy)

@@ -27,7 +27,9 @@ def test_one_history_with_new_seeds(search_seed):
     assert python("-m", "tests.simulations.virtual.replicas.search", str(search_seed), "500") == 0
 
 
-@pytest.mark.parametrize("seed", [2_000_022, 2_000_035, 2_000_040, 2_000_043, 2_000_079, 2_000_170, 2_000_218])
+@pytest.mark.parametrize(
+    "seed", [2_000_022, 2_000_035, 2_000_040, 2_000_043, 2_000_079, 2_000_170, 2_000_218, 2_000_314]
+)
 def test_shared_runs_with_seeds_that_have_failed(seed):
     pytest.importorskip("torchft")
     assert python("-m", "tests.simulations.virtual.replicas.search", str(seed), "1") == 0

@@ -19,6 +19,7 @@ from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT,
 
 PEERS_FINISHED = "other replicas finished the training"
 FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it writes after the training may be missing"
+FIRST_FOLLOWS = "the training has finished without replica 0, which now starts to write its files"
 CANNOT_GROW = "some replicas have no nodes, and only those of a torchft program can join later: lower --replicas"
 CANNOT_SHARE = "--jobs needs a program whose replicas train one model with torchft; see `slurm-ft docs replicas`"
 MAX_NAMED_NODES = 4
@@ -201,10 +202,10 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         return EndRun(state.stop_code, state.stop, state.stop_reason)
     done = [replica for replica in state.replicas if replica.state is State.DONE]
     if done:
+        if needs_session_for_first(state):
+            return EndRun(EXIT_TRY_AGAIN, FIRST_FOLLOWS)
         if missing := results.why_missing(state):
             code = state.stop_code if state.stop else EXIT_FAILED
-            if state.array and not state.stop and missing == results.NO_RESULT:
-                code = EXIT_TRY_AGAIN  # replica 0 may only have lacked a job, and is the first to get one
             return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
         if _has_stop_interrupted_first(state):  # the next job lets it write its files, as after plain Slurm's TIMEOUT
             return EndRun(state.stop_code, f"{state.stop}; {FIRST_UNFINISHED}", state.stop_reason)
@@ -214,6 +215,22 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     if state.stop and not all_refused:
         return EndRun(state.stop_code, state.stop, state.stop_reason)
     return failure_verdict(now, state, policy)
+
+
+def needs_session_for_first(state: RunState) -> bool:
+    """Returns whether a shared run has finished without replica 0, which may have the result or other files to write.
+
+    It is the first to get nodes in the next session, so no third follows. Only `optimizer.steps` is known to resume
+    from the final model. Another script would repeat steps, which is worth it only if there is no result.
+    """
+    if not state.array or state.stop or not state.training_is_finished:
+        return False
+    first = state.replicas[0]
+    was_absent = first.state is State.STOPPED and not first.is_given_up
+    has_trained = any(replica.state is State.DONE and replica.committed is not None for replica in state.replicas)
+    lacks_result = results.why_missing(state) == results.NO_RESULT
+    lacks_files = state.uses_steps and _may_lack_files_of_first(state)
+    return was_absent and has_trained and (lacks_result or lacks_files)
 
 
 def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from slurm_ft.core.job_state import LeaveCause
+from slurm_ft.core.run_end import needs_session_for_first
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.head.exclusion import last_state
@@ -67,6 +68,8 @@ def take_part(paths: RunPaths, spec: RunSpec, location: HeadLocation, job_log: J
         # A job that has arrived while the others were stopping begins the next session, also if it has ended theirs.
         has_missed_session = outcome.run_code is not None and not outcome.has_joined and not turn.is_new_session
         is_free = outcome.cause in (None, LeaveCause.LOST) and (outcome.may_rejoin or has_missed_session)
+        if ended == EXIT_TRY_AGAIN and outcome.cause is None and needs_session_for_first(last_state(paths)):
+            continue  # that is short, and not worth a wait in the queue
         if ended is not None and not (is_free and ended == EXIT_TRY_AGAIN):
             return task_end.after_run(claimant, outcome, ended)
         must_ask_lease = outcome.run_code not in (None, EXIT_TRY_AGAIN)  # the head's job may die before it says so

@@ -53,11 +53,11 @@ def test_a_run_outlives_each_of_its_jobs(joined_run):
     run.until(Kind.ADOPTED, count=2)
     run.job_event(Kind.JOB_LEFT, second)
     run.wait_until(lambda: run.state_of(second)[0] == "PENDING", "Slurm's requeue")
+    assert len(run.events(Kind.RANKS_STARTED, first_replica)) == 2
+    assert len(run.events(Kind.RUN_STARTED)) == 1
     finish_loop(run)
     run.cluster.revive_host(node)
     run.has_left_no_job()
-    assert len(run.events(Kind.RANKS_STARTED, first_replica)) == 2
-    assert len(run.events(Kind.RUN_STARTED)) == 1
     assert (run.folder / "dependent").read_text() == f"{first.partition('_')[2]}\n"
 
 
@@ -77,11 +77,13 @@ def test_jobs_that_end_together_save_once(joined_run):
     run.trains(1, attempt=2)
     resumed = min(event.data["step"] for replica in (0, 1) for event in run.commits(replica) if event.t > ended.t)
     assert resumed == saved.data["step"]
-    run.call("scancel", head_of(run)[0])
-    run.until(Kind.ADOPTED)
+    cancelled = run.until(Kind.REPLICA_PLACED, 0, count=2).data["job_id"]
+    run.call("scancel", cancelled)
+    run.until(Kind.REPLICA_VACATED, 0, where=lambda event: event.t > ended.t)
     finish_loop(run)
     run.has_left_no_job()
-    assert len(run.events(Kind.RANKS_STARTED)) == 4
+    assert len(run.events(Kind.RANKS_STARTED, 1)) == 2
+    assert run.events(Kind.RANK_DONE, 0), "replica 0 has started once more, to reach the end of the script"
 
 
 def test_the_only_job_saves_after_the_loss_of_its_first_node(joined_run):

@@ -99,6 +99,12 @@ def test_a_session_that_resumes_after_the_last_step_finishes_the_run():
     assert not training.cluster.events(Kind.QUORUM)
 
 
+def test_a_replica_0_that_was_absent_at_the_end_exports_without_a_wait_in_the_queue():
+    training = run(Visit(ending="leave", ends=Moment(BOTH_TRAIN)), SECOND, steps=20, uses_steps=True)
+    assert training.exported.step == 20
+    assert len(training.queue.started) == 2
+
+
 def test_a_result_that_only_an_absent_replica_0_writes_comes_from_the_next_session():
     training = run(Visit(ending="leave", ends=Moment(BOTH_TRAIN)), SECOND, loop="torchft", save_every=6)
     assert [event.data["code"] for event in training.cluster.all_events(Kind.RUN_ENDED)] == [EXIT_TRY_AGAIN, 0]

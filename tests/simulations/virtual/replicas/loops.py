@@ -183,6 +183,8 @@ class OptimizerLoop(Loop):
         if not self.script.uses_steps:
             return
         self._replicated.sync.loop_total = self.script.steps
+        if self.script.is_shared and self.info.rank == 0:
+            progress.send("loop", has_left=False)
         self._replicated.sync.complete_preview()
         step = self.current_step()
         self.witness.check_shown(step, self.weights())

@@ -178,7 +178,7 @@ def _needs_checkpoint(now: float, departure: Departure, replicas: list[Replica],
     is_due = departure.save_asked_at is None or (now >= departure.last_save_at and not departure.has_last_save)
     if is_ending or state.save or not is_due or not state.uses_torchft:
         return False
-    return any(replica.is_donor for replica in replicas) and not _staying_donors(state)
+    return any(replica.is_donor and _is_only_holder(now, replica, state) for replica in replicas)
 
 
 # --- A replica of a job that leaves ----------------------------------------------------------------------------------
@@ -189,9 +189,21 @@ def _staying_donors(state: RunState) -> list[Replica]:
     return [replica for replica in donors if state.departure_of(replica) is None]
 
 
+def _is_only_holder(now: float, replica: Replica, state: RunState) -> bool:
+    """Returns whether no staying peer trains, or all have missed a commit for which the replica has paused."""
+    donors = _staying_donors(state)
+    has_paused = replica.paused_at > replica.since
+    is_waiting = replica.paused_step is not None and not _has_waited_for_peers(now, replica, state)
+    if not has_paused or is_waiting or replica.committed is None:
+        return not donors
+    return not any(_has_commit(peer, replica.committed) for peer in donors)
+
+
 def should_pause(now: float, replica: Replica, state: RunState) -> bool:
     """Returns whether the replica's ranks are to pause after their next commit, or to stay paused."""
     if state.departure_of(replica) is None or state.stop or state.training_is_finished:
+        return False
+    if state.save and _is_only_holder(now, replica, state):
         return False
     donors = _staying_donors(state)
     if replica.paused_step is None or not _has_waited_for_peers(now, replica, state):
@@ -243,7 +255,7 @@ def _wait_before_stop(now: float, replica: Replica, departure: Departure, state:
         return "waiting for its first commit" if has_peers and _may_pause(replica, state) else None
 
     donors = _staying_donors(state)
-    if not donors:
+    if _is_only_holder(now, replica, state):
         return None if departure.has_last_save else "it trains on until a replica of another job has its state"
     if replica.paused_step is None:
         return "waiting for its next commit" if _may_pause(replica, state) else None

@@ -34,7 +34,7 @@ def train_in_three_jobs(run, program):
     run.preempt("node2")
     assert run.job_event(Kind.JOB_LEAVING, second).data["cause"] == "preempted"
 
-    third = run.join("--requeue", "--time=1")
+    third = run.join("--requeue", "--time=2")
     run.trains(1, attempt=3)
     assert run.job_event(Kind.JOB_LEAVING, third).data["cause"] == "time_limit"
     run.wait_until(lambda: run.state_of(third) == ["PENDING", "1"], "the requeue")

@@ -64,6 +64,17 @@ def test_a_replica_that_is_still_compiling_leaves_without_entering_a_quorum(loop
     assert cluster.events(Kind.REPLICA_VACATED, 1)
 
 
+def test_a_leaving_replica_saves_what_its_frozen_peer_has_missed():
+    with replicating(1, Script(2, vacant=1, steps=100, step_seconds=1.0, loop="titan")) as training:
+        cluster = training.cluster
+        cluster.join(["node1"])
+        cluster.until(lambda: has_committed(cluster, replica=1, attempt=1))
+        cluster.signal(signal.SIGSTOP, "rank", host="node0")
+        cluster.paths.leave_request(cluster.events(Kind.JOB_JOINED)[0].data["job"]).touch()
+        saved = cluster.until(lambda: cluster.events(Kind.CHECKPOINT_ENDED, 1, complete=True), within=20.0)
+        assert saved[0].data["step"] > cluster.state().replicas[0].sync_steps
+
+
 def test_the_peers_compute_while_the_lighthouse_waits_for_a_replica_that_has_left():
     """By step 18, the peers report their commits only in heartbeats. The script's handler delays its exit.
 

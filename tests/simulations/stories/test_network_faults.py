@@ -98,7 +98,7 @@ def test_next_job_avoids_the_node_if_no_spare_works(dead, spares):
         assert cluster.ended(PATIENCE) == 75
         assert last_message(cluster) in [f"{host} failed, and no spare node is left" for host in dead.split()]
         assert not cluster.events(Kind.PARKED)
-        assert sorted(exclusion._unwanted(exclusion._last_state(cluster.paths))) == dead.split()
+        assert sorted(exclusion._unwanted(exclusion.last_state(cluster.paths))) == dead.split()
 
 
 def test_other_replicas_train_on_and_only_a_repaired_node_gets_ranks():
@@ -108,7 +108,7 @@ def test_other_replicas_train_on_and_only_a_repaired_node_gets_ranks():
         cluster.trains(1, attempt=2, within=PATIENCE)
         assert (blamed(cluster), cluster.attempts()) == ({"node4"}, [1, 2])
         assert cluster.finish() == 0
-        state = exclusion._last_state(cluster.paths)
+        state = exclusion.last_state(cluster.paths)
         assert not state.bad_hosts
         assert len(state.replicas[1].restarts) == 1
 

@@ -12,7 +12,7 @@ job_transitions.py applies these events, and job_decisions.py chooses the next a
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 KILL_WAIT = 20.0
@@ -39,7 +39,7 @@ class Departure:
         due: When its replicas are stopped at the latest.
         is_signaled: Slurm has sent SIGTERM, so ranks may exit with code 0 before the end of the training.
         save_asked_at: When a checkpoint was last requested since the leave began, if one was.
-        save_ended_at: When such a request has last ended.
+        save_ended_at: When such a request has last got its checkpoint, or has ended without one.
         save_seconds: The longest time that one has taken.
     """
 
@@ -60,6 +60,14 @@ class Departure:
     def has_last_save(self) -> bool:
         """Whether a checkpoint has ended so late that no time is left for another."""
         return self.save_ended_at is not None and self.save_ended_at >= self.last_save_at
+
+    def after_save(self, now: float) -> Departure:
+        """Records the end of the last request, once."""
+        if self.save_asked_at is None:
+            return self
+        if self.save_ended_at is not None and self.save_ended_at > self.save_asked_at:
+            return self
+        return replace(self, save_ended_at=now, save_seconds=max(self.save_seconds, now - self.save_asked_at))
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from slurm_ft.core import move_transitions
+from slurm_ft.core.checkpoint_completion import Completion
 from slurm_ft.core.events import Event, Kind, get_int, get_number
 from slurm_ft.core.job_state import Departure, JoinedJob, LeaveCause
 from slurm_ft.core.reasons import Reason
@@ -173,13 +174,20 @@ def save_requested(state: RunState, event: Event) -> RunState:
     return state
 
 
+def save_answered(state: RunState, event: Event) -> RunState:
+    """A leave has its checkpoint once one replica has written it. The request may stay open for a stalled peer."""
+    is_leaving = any(job.departure for job in state.joined_jobs)
+    if not is_leaving or state.save is None or event.replica is None:
+        return state
+    is_written = state.save.completion_of(event.replica) is Completion.COMPLETE
+    return save_ended(state, event) if is_written else state
+
+
 def save_ended(state: RunState, event: Event) -> RunState:
     """Notes how long that request has taken."""
     for job in state.joined_jobs:
-        if job.departure is not None and job.departure.save_asked_at is not None:
-            seconds = max(job.departure.save_seconds, event.t - job.departure.save_asked_at)
-            departure = replace(job.departure, save_ended_at=event.t, save_seconds=seconds)
-            state = _with_job(state, replace(job, departure=departure))
+        if job.departure is not None:
+            state = _with_job(state, replace(job, departure=job.departure.after_save(event.t)))
     return state
 
 

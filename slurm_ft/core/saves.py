@@ -82,6 +82,9 @@ class PendingSave:
     def parts_of(self, replica: int) -> list[Part]:
         return [part for (number, _), part in self.answers if number == replica]
 
+    def completion_of(self, replica: int) -> Completion:
+        return judge(self.parts_of(replica), all_reported=not self.awaits(replica))
+
     def awaits(self, replica: int) -> bool:
         """Returns whether an agent or a rank of the replica has yet to respond."""
         return any(number == replica for number, _ in self.ranks | self.hosts)
@@ -202,7 +205,7 @@ def has_lost_writer(save: PendingSave, holders: Collection[int]) -> bool:
 
 
 def _completions(save: PendingSave) -> dict[int, Completion]:
-    return {r: judge(save.parts_of(r), all_reported=not save.awaits(r)) for r in save.attempts}
+    return {replica: save.completion_of(replica) for replica in save.attempts}
 
 
 def outcome(save: PendingSave, collective: bool) -> SaveResult:

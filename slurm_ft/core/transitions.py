@@ -210,7 +210,8 @@ def _save_requested(state: RunState, event: Event) -> RunState:
 def _save_response(state: RunState, event: Event) -> RunState:
     if state.save is None:
         return state
-    return replace(state, save=saves.observe(state.save, event))
+    state = replace(state, save=saves.observe(state.save, event))
+    return job_transitions.save_answered(state, event)
 
 
 def _layout(state: RunState, event: Event) -> RunState:

@@ -165,9 +165,10 @@ class SaveDeadline:
             self.stopper.supervisor.record(Kind.SAVE_ENDED, id=save.id, **outcome(save, collective=True).data)
 
     def _waits_in_vain(self, save: PendingSave) -> bool:
-        """Returns whether a stop has its checkpoint, and lacks only the answers of replicas that were left out."""
+        """Returns whether a stop or a leave has its checkpoint, and lacks only the answers of left-out replicas."""
         state = self._state
-        if not state.stop or state.awaited_snapshots or not self.budget.estimate.is_whole(save.id):
+        is_urgent = bool(state.stop) or any(job.departure for job in state.joined_jobs)
+        if not is_urgent or state.awaited_snapshots or not self.budget.estimate.is_whole(save.id):
             return False
         awaited = [replica for replica in state.replicas if save.awaits(replica.id) or state.is_writing(replica)]
         if not awaited or not outcome(save, collective=True).complete:

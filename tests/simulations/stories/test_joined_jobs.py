@@ -75,6 +75,20 @@ def test_a_leaving_replica_saves_what_its_frozen_peer_has_missed():
         assert saved[0].data["step"] > cluster.state().replicas[0].sync_steps
 
 
+def test_a_frozen_peer_does_not_keep_a_leaving_replica_from_its_last_checkpoint():
+    script = Script(2, vacant=1, steps=100, step_seconds=1.0, hang_after=80.0, save_within=30.0)
+    with replicating(1, script) as training:
+        cluster = training.cluster
+        job = cluster.join(["node1"])
+        cluster.until(lambda: has_committed(cluster, replica=1, attempt=1))
+        cluster.signal(signal.SIGSTOP, "rank", host="node0")
+        cluster.until(lambda: cluster.state().replicas[1].sync_steps > cluster.state().replicas[0].sync_steps + 1)
+        job.script.signal(signal.SIGUSR2)
+        cluster.until(lambda: cluster.events(Kind.JOB_LEFT))
+        saved = cluster.events(Kind.CHECKPOINT_ENDED, 1, complete=True)
+        assert saved[-1].data["step"] == max(state.step for state in training.judge.committed_at)
+
+
 def test_the_peers_compute_while_the_lighthouse_waits_for_a_replica_that_has_left():
     """By step 18, the peers report their commits only in heartbeats. The script's handler delays its exit.
 

@@ -4,6 +4,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.state import FREE
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from tests.simulations.virtual.kernel import UNIX_TIME
+from tests.simulations.virtual.replicas import exemptions
 from tests.simulations.virtual.replicas.job_judge import LOCAL_KILLS, JobJudge
 from tests.simulations.virtual.replicas.lighthouse import runs
 from tests.simulations.virtual.slurm import QUEUED
@@ -121,7 +122,8 @@ class ArrayJudge(JobJudge):
                 self._check_no_failure()
                 self._check_stop()
         steps = [state.step for state in self._judge.committed_at]
-        assert len(set(steps)) == len(steps) or self._judge.exempted, f"steps were repeated: {steps}"
+        if len(set(steps)) < len(steps) and "trained_after_stop" not in self._judge.exempted:
+            self._judge.require_exemption(f"steps were repeated: {steps}", exemptions.REPEATED_STEPS)
         self._check_votes()
 
     def _check_no_failure(self):

@@ -80,6 +80,12 @@ def finished_after_sigterm(judge, older, newer):
     return judge.training.script.has_own_manager and older.has_finished and bool(left_with_job_at(judge, older))
 
 
+def job_is_over(judge, older, newer):
+    """Slurm has ended the holder's job, and cannot kill its ranks while their node is frozen or cut off."""
+    job = older.processes[0].job
+    return job.ended_at is not None and _has_silencing_fault(judge, older) and failure_of(judge, older) is not None
+
+
 SECOND_RESULT = (
     loaded_from_disk,
     commit_in_flight,
@@ -88,6 +94,7 @@ SECOND_RESULT = (
     own_writer_repeats,  # before others that apply too, because `own_repeat_stopped` looks for it
     finished_after_sigterm,
     failed_holder,
+    job_is_over,
     outage_timeout,
 )
 
@@ -157,6 +164,12 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
     return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
 
 
+def lost_without_no_kill(judge, holder, lost_steps):
+    """The head has died with a node of the holder's job, which lacks --no-kill, so that Slurm has ended all of it."""
+    job = holder.processes[0].job
+    return job.state == "NODE_FAIL" and not job.survives_nodes and judge.has_killed(job.script)
+
+
 DROPPED_STATE = (
     silent_holder,
     hung_at_stop,
@@ -167,6 +180,7 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
     peer_lost_as_it_left,
+    lost_without_no_kill,
 )
 
 # A complete final model is replaced by another.
@@ -183,16 +197,19 @@ def model_unreported(judge, model, other):
     return bool(lost) and (are_gone or are_known_rivals) and not is_known
 
 
-def own_model_undeclared(judge, model, other):
-    """A script with its own Manager has finished after its SIGTERM, or during the stop of an earlier session. That
-    looks like an early exit, so the run has trained the last steps again."""
-    sessions = [attempt.session for attempt in judge.attempts.values() if attempt.state == model]
-    is_of_earlier_session = bool(sessions) and max(sessions) < judge.cluster.sessions[-1]
-    was_taken_for_exit = is_of_earlier_session or "finished_after_sigterm" in judge.exempted
+def own_model_undeclared(judge, *_):
+    """A script with its own Manager has finished after its SIGTERM, or in an earlier session, without declaring its
+    result. During a stop that looks like an early exit, so the run has trained the last steps again."""
+    earlier = (attempt for attempt in judge.attempts.values() if attempt.session < judge.cluster.sessions[-1])
+    was_taken_for_exit = any(attempt.has_finished for attempt in earlier) or "finished_after_sigterm" in judge.exempted
     return judge.training.script.has_own_manager and was_taken_for_exit
 
 
 REPLACED_MODEL = model_unreported, own_model_undeclared
+
+# A run without faults trains a step twice, although it has dropped no state.
+
+REPEATED_STEPS = (own_model_undeclared,)
 
 # The run fails, although it has enough nodes and its writes succeed.
 
@@ -227,9 +244,7 @@ def _has_failed_by_fault(judge, attempt):
 
     It is after the outage timeout, during a stop, or if a peer is left that is at most one reported step behind.
     """
-    silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
-    has_struck = any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
-    has_struck = has_struck or has_hung(judge, attempt)
+    has_struck = _has_silencing_fault(judge, attempt) or has_hung(judge, attempt)
     failure = failure_of(judge, attempt)
     if failure is None or not (failure.kind is Kind.AGENT_LOST or failure.data.get("hung")):
         return False
@@ -243,6 +258,11 @@ def _has_failed_by_fault(judge, attempt):
     peers = (peer for peer in judge.attempts.values() if peer is not attempt and peer.lived_at(at))
     has_peer = any(peer.steps_at(at) + 1 >= reported for peer in peers)
     return has_waited or has_peer or not reported or 0 < _stopped_at(judge) <= at
+
+
+def _has_silencing_fault(judge, attempt):
+    silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
+    return any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
 
 
 def has_hung(judge, attempt):

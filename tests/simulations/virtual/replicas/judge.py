@@ -52,7 +52,7 @@ class Judge:
         attempts = self.attempts.values()
         return [each for each in attempts if not each.has_ended or (each.has_finished and each.session == session)]
 
-    def _require_exemption(self, violation, candidates, *case):
+    def require_exemption(self, violation, candidates, *case):
         name = next((each.__name__ for each in candidates if each(self, *case)), None)
         self._kernel.trace(f"JUDGE: {violation}: {name}")
         assert name, violation
@@ -106,7 +106,7 @@ class Judge:
             if held.step >= new.step and not held.includes(new) and self.overruled.isdisjoint({held, new}):
                 older, newer = sorted([holder, attempt], key=lambda each: each.state.at(new.step).quorum.at)
                 violation = f"{attempt} commits {new}, although {holder} holds {held}"
-                self._require_exemption(violation, exemptions.SECOND_RESULT, older, newer)
+                self.require_exemption(violation, exemptions.SECOND_RESULT, older, newer)
                 self.overruled.add(older.state)
 
     def writes(self, witness, folder, began):
@@ -116,7 +116,7 @@ class Judge:
         if folder == self.training.final_path and before != witness.state:
             violation = f"the final model of {before} is replaced by {witness.state}"
             assert began > self._model_began or self.training.script.has_own_manager, f"a stale writer: {violation}"
-            self._require_exemption(violation, exemptions.REPLACED_MODEL, before, witness.state)
+            self.require_exemption(violation, exemptions.REPLACED_MODEL, before, witness.state)
         if folder == self.training.final_path:
             self._model_began = began
 
@@ -267,7 +267,7 @@ class Judge:
                 continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
             with self.cluster.showing(attempt.session):
-                self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
+                self.require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
         final = self.training.model
         if code == 0:
             assert final is not None, "the run exits with code 0, and has no final model"
@@ -278,7 +278,7 @@ class Judge:
                 self._check_export(final)
         elif not self._explains(code):
             violation = f"the run fails: {self.cluster.events(Kind.RUN_ENDED)[0].data}"
-            self._require_exemption(violation, exemptions.FAILED_RUN)
+            self.require_exemption(violation, exemptions.FAILED_RUN)
 
     def _has_lost_to_rival(self, state):
         """Of two results that an exemption has allowed, only one can stay. Either may, if no step is lost."""

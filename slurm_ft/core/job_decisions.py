@@ -69,7 +69,7 @@ def why_refuse(hosts: Collection[str], state: RunState) -> Refusal | None:
         return None
     shared = ",".join(host for host in hosts if host not in usable)
     if shared:
-        return Refusal(f"another job of the run has {shared} already", f"add #SBATCH --exclusive or --exclude={shared}")
+        return Refusal(f"another job of the run has {shared} already", "request whole nodes, with --exclusive")
     return Refusal(f"a replica needs {size} nodes, and this job has {len(hosts)}", f"add #SBATCH --nodes={size}")
 
 

@@ -143,8 +143,15 @@ async def end_step(client: asyncio.subprocess.Process, has_finished: bool) -> No
 
     On SIGTERM, srun kills its tasks. It then waits for them, which takes long if their node is cut off.
     """
-    if has_finished and await _exits_in_time(client):
-        return
+    has_exited = False
+    try:
+        has_exited = has_finished and await _exits_in_time(client)
+    finally:  # also if this task is cancelled meanwhile
+        if not has_exited:
+            await _stop(client)
+
+
+async def _stop(client: asyncio.subprocess.Process) -> None:
     for send_signal in (client.terminate, client.kill):
         with contextlib.suppress(ProcessLookupError):
             send_signal()
@@ -159,5 +166,5 @@ async def _exits_in_time(client: asyncio.subprocess.Process) -> bool:
         done, _ = await asyncio.wait([exiting], timeout=EXIT_TIMEOUT)
     finally:
         exiting.cancel()
-    await asyncio.wait([exiting])  # the next call must find the pipes without a reader
+        await asyncio.wait([exiting])  # the next call must find the pipes without a reader
     return bool(done)

@@ -170,66 +170,74 @@ class Answer:
 
 def health(data: Report, alive: bool | None, now: float, job_state: str = "") -> Answer:
     """Returns the card on the run's health. `job_state` describes the Slurm job of a run that has not started."""
-
-    def answer(level: str, headline: str, detail: str = "") -> Answer:
-        return Answer("Is the run healthy?", headline, detail, level)
-
     status = data.status
-    why = data.end_reason
     state = status.state(alive).partition(":")[0]
-    rows = status.replicas
     if status.queued:
-        return answer("warn", "It is waiting for its job", "; ".join(describe_next_jobs(status)))
+        return _health("warn", "It is waiting for its job", "; ".join(describe_next_jobs(status)))
     if status.missed:
-        return answer("bad", "No, its next job has not resumed it", describe_missed(status))
+        return _health("bad", "No, its next job has not resumed it", describe_missed(status))
     if state == "WAITING":
-        return answer("warn", "It has not started", job_state or describe_queue(status))
+        return _health("warn", "It has not started", job_state or describe_queue(status))
     if state == "DEAD":
-        return answer("bad", "No, its controller is gone", f"no update since {utc_time(status.t)}")
+        return _health("bad", "No, its controller is gone", f"no update since {utc_time(status.t)}")
     if status.bad_loss and not status.ended:
-        return answer("bad", "No, its loss is not a number", status.bad_loss[0])
+        return _health("bad", "No, its loss is not a number", status.bad_loss[0])
     if status.ended is not None:
-        detail = "; ".join(story.outcome_lines(status, why))
-        if status.ended == 0 and data.has_diverged:
-            return answer("bad", "No, its replicas ended with different weights", status.notes[0])
-        if status.ended == 0:
-            return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
-        if status.ended == EXIT_TRY_AGAIN:
-            return answer(
-                "warn", "It has ended unfinished" if status.roles else "It has ended and can be resumed", detail
-            )
-        if state == "STOPPED" or status.ended in STOP_CODES:
-            return answer("", "It was stopped", detail)
-        return answer("bad", "No, it has failed", detail)
+        return _health_at_end(data, state)
     if status.stalls:
-        return answer("bad", "No, it is stalled", status.stalls[0])
+        return _health("bad", "No, it is stalled", status.stalls[0])
     if data.out_of_sync:
-        return answer("bad", "No, its replicas are out of sync", status.notes[0])
+        return _health("bad", "No, its replicas are out of sync", status.notes[0])
     if state == "STOPPING":
-        return answer("warn", "It is being stopped", status.stop)
+        return _health("warn", "It is being stopped", status.stop)
     age = status.age(now) or 0.0
     if age > 3 * STALE_SECONDS:
-        return answer("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
+        return _health("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
+    return _health_of_replicas(data)
+
+
+def _health(level: str, headline: str, detail: str = "") -> Answer:
+    return Answer("Is the run healthy?", headline, detail, level)
+
+
+def _health_at_end(data: Report, state: str) -> Answer:
+    status = data.status
+    why = data.end_reason
+    detail = "; ".join(story.outcome_lines(status, why))
+    if status.ended == 0 and data.has_diverged:
+        return _health("bad", "No, its replicas ended with different weights", status.notes[0])
+    if status.ended == 0:
+        return _health("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
+    if status.ended == EXIT_TRY_AGAIN:
+        return _health("warn", "It has ended unfinished" if status.roles else "It has ended and can be resumed", detail)
+    if state == "STOPPED" or status.ended in STOP_CODES:
+        return _health("", "It was stopped", detail)
+    return _health("bad", "No, it has failed", detail)
+
+
+def _health_of_replicas(data: Report) -> Answer:
+    status = data.status
+    rows = status.replicas
     active = "running" if status.roles else "training"  # a Monarch program need not report steps
     down = [row for row in rows if row.state not in (active.upper(), "TRAINING", "DONE", "FINISHED")]
     vacant = [row for row in down if status.is_shared and not row.hosts]  # as usual while some jobs are queued
     if len(vacant) < len(rows):
         down = [row for row in down if row not in vacant]
     if not down and status.notes:
-        return answer("warn", "It is training, but slowed by a straggler", status.notes[0])
+        return _health("warn", "It is training, but slowed by a straggler", status.notes[0])
     if not down and vacant:
         training_rows = f"{len(rows) - len(vacant)} of {len(rows)} replicas"
-        return answer("good", f"Yes, it is training with {training_rows}", "the others have no job at the moment")
+        return _health("good", f"Yes, it is training with {training_rows}", "the others have no job at the moment")
     if not down:
-        return answer("good", f"Yes, {'it is' if len(rows) == 1 else f'all {len(rows)} replicas are'} {active}")
+        return _health("good", f"Yes, {'it is' if len(rows) == 1 else f'all {len(rows)} replicas are'} {active}")
     first = with_role(down[0].id, down[0].role)
     reason = (f"replica {first}: " if len(rows) > 1 else "") + (down[0].reason or down[0].state)
     if up := sum(row not in down and row not in vacant for row in rows):
-        return answer("warn", f"{up} of {len(rows)} replicas are {active}", reason)
+        return _health("warn", f"{up} of {len(rows)} replicas are {active}", reason)
     starting = not data.incidents and all(row.state != "FAILED" for row in rows)
     if starting:
-        return answer("warn", "It is starting", reason)
-    return answer("bad", "No replica is training" if len(rows) > 1 else "No, it is not training", reason)
+        return _health("warn", "It is starting", reason)
+    return _health("bad", "No replica is training" if len(rows) > 1 else "No, it is not training", reason)
 
 
 def last_failure(data: Report, alive: bool | None) -> Answer:

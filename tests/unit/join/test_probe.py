@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import socket
 import sys
 
@@ -9,6 +10,7 @@ import pytest
 
 from slurm_ft.agent import description
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.health.pairs import end_step
 from slurm_ft.health.software import rank_versions
 from slurm_ft.join import probe, probe_task
 from slurm_ft.launch.base import JobAllocation
@@ -68,6 +70,18 @@ def test_a_node_reports_the_network_that_it_would_pick(paths, monkeypatch, envir
     monkeypatch.setattr(os, "environ", environ)
     monkeypatch.setattr(probe_task, "usable_interfaces", lambda: [Interface("ib0", "10.9.0.3", 1e5, 24)])
     assert probe_task.examine(paths, "node3", []).get("fast_subnet") == subnet
+
+
+def test_an_srun_is_ended_although_the_wait_for_it_is_cancelled():
+    async def cancel_the_wait():
+        client = await asyncio.create_subprocess_exec("sleep", "60", stdout=asyncio.subprocess.PIPE)
+        ending = asyncio.ensure_future(end_step(client, has_finished=True))
+        await asyncio.sleep(0)
+        ending.cancel()
+        await asyncio.wait([ending])
+        return client.returncode
+
+    assert asyncio.run(cancel_the_wait()) == -signal.SIGTERM
 
 
 def probe_with_srun(script, paths, tmp_path, monkeypatch):

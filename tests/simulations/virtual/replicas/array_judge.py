@@ -1,5 +1,7 @@
 """Checks a run that the tasks of a job array share. The rules of judge.py apply besides."""
 
+import re
+
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import FREE
 from slurm_ft.errors import EXIT_TRY_AGAIN
@@ -14,6 +16,7 @@ FINAL_ENDINGS = ("leave", "cancel", "cancel all")
 MAX_RIVALRY = 8.0
 """Seconds after which a deposed controller that runs must have noticed that."""
 MAX_RESTARTS = 12
+GIVING_UP = re.compile("is not requeued: (no progress|it has started . times in a row without training)")
 
 
 class ArrayJudge(JobJudge):
@@ -67,10 +70,15 @@ class ArrayJudge(JobJudge):
         has_heir = job.script is not None and job.script.host not in job.hosts and job.state != "TIMEOUT"
         was_killed = self._judge.has_killed(job.script) and not has_heir
         was_cut_off = job.state == "TIMEOUT" and job.script.host in self._nodes_of("cut", "freeze node")
-        return is_wanted or was_killed or was_cut_off
+        return is_wanted or was_killed or was_cut_off or self._has_given_up(job)
+
+    def _has_given_up(self, job):
+        """Faults that keep a job from training must not requeue it without end."""
+        said = (line for line in self._cluster.kernel.history if f"{job.script}: " in line)
+        return bool(self._judge.faults) and any(map(GIVING_UP.search, said))
 
     def _check_lost_tasks(self):
-        """Until the run has ended, only the user, a kill or the lack of a route to Slurm ends a task for good."""
+        """Until the run has ended, only the user, a kill, repeated faults or no route to Slurm end a task for good."""
         cluster = self._cluster
         ended = cluster.events(Kind.RUN_ENDED)[0].t - UNIX_TIME if cluster.has_run_ended else cluster.kernel.now
         for job in cluster.slurm.tasks:

@@ -132,7 +132,9 @@ class Judge:
         attempt.was_killed = process in self._killed
         state = attempt.state
         others = [other for other in self._holders if other is not attempt]
-        copies = [UNTRAINED, *self.training.disk.values(), *(other.state for other in others)]
+        # The ranks of a replica share their vote, so the others follow one that has committed.
+        held = [witness.state for other in others for witness in other.witnesses]
+        copies = [UNTRAINED, *self.training.disk.values(), *held]
         if not attempt.was_killed and state not in self.overruled and not any(c.includes(state) for c in copies):
             self._dropped.append((attempt, state.step - max(copy.step for copy in copies)))
 

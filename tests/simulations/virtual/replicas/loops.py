@@ -136,6 +136,8 @@ class Loop:
         saved(step, folder, wrote=is_writer)
 
     def finish(self):
+        if not self.witness.votes:  # a real load is a collective, so all ranks have connected to the Manager by now
+            self.ranks.gather()
         self.manager.shutdown(wait=False)
         self.witness.has_left = True
         if self.info.replica == 0:

@@ -33,6 +33,8 @@ from slurm_ft.wire.job_messages import JobOffer, JobOrders, JobReport, StepOrder
 
 QUERY_TIMEOUT = 5.0
 """Seconds to wait for Slurm. Two queries must be shorter than the agents' wait for the reason of a SIGTERM."""
+DEADLINE_TOLERANCE = 5.0
+"""Seconds by which two reports of the same deadline may differ."""
 SILENT_AFTER = 1.5
 """Seconds after which a job has missed a report."""
 
@@ -232,9 +234,10 @@ class JoinedJobs:
     # Leaving
 
     def leave(self, job: JoinedJob, cause: LeaveCause, why: str, within: float, is_signaled: bool = False) -> None:
-        """Makes a job leave. Once it is leaving, only Slurm's SIGTERM changes that, by hastening it."""
+        """Makes a job leave. Once it is leaving, only Slurm's SIGTERM or an earlier deadline changes that."""
         departure = self.supervisor.state.jobs[job.id].departure
-        if departure is None or (is_signaled and not departure.is_signaled):
+        is_sooner = departure is not None and time.time() + max(0.0, within) < departure.due - DEADLINE_TOLERANCE
+        if departure is None or is_sooner or (is_signaled and not departure.is_signaled):
             self.supervisor.perform(BeginLeave(job.id, cause, why, round(max(0.0, within), 1), is_signaled))
 
     def check(self, now: float) -> None:

@@ -22,6 +22,7 @@ FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it w
 FIRST_FOLLOWS = "the training has finished without replica 0, which now starts to write its files"
 CANNOT_GROW = "some replicas have no nodes, and only those of a torchft program can join later: lower --replicas"
 CANNOT_SHARE = "--jobs needs a program whose replicas train one model with torchft; see `slurm-ft docs replicas`"
+OTHER_NODES_MAY_HELP = "only one job was running, so the run is tried on other nodes"
 MAX_NAMED_NODES = 4
 
 
@@ -248,6 +249,15 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     has_worked_alone = state.separate or (state.first_done is not None and not state.uses_torchft)
     if has_worked_alone and (why := _why_torchft_is_needed(state)):
         return EndRun(EXIT_PERMANENT, why)
+    end = _verdict_on_failures(now, state, policy)
+    # The only job's nodes may be at fault. In one large job, the other replicas would have trained on.
+    has_untried_jobs = bool(state.array) and state.trained and len(state.joined_jobs) == 1
+    if has_untried_jobs and end.code != EXIT_TRY_AGAIN:
+        return EndRun(EXIT_TRY_AGAIN, f"{end.why}; {OTHER_NODES_MAY_HELP}", Reason.NODES_LOST)
+    return end
+
+
+def _verdict_on_failures(now: float, state: RunState, policy: Policy) -> EndRun:
     persistent = blame.persistent_failure(now, state, policy)
     decisive = state.failures[-1].replica if persistent else _given_up_last(state)
     if not persistent and (why := job_decisions.why_too_few_stay(state, policy)):

@@ -37,7 +37,7 @@ def choose(
     """Returns all nodes that the job should exclude, or None for no change.
 
     `size` is its number of nodes. Slurm does not report that for a running job that has lost some. A job that
-    was refused on the nodes `unfit` avoids them once, and also those of the run's other jobs.
+    could not train on the nodes `unfit` avoids them once, and also those of the run's other jobs.
     """
     state = last_state(paths)
     avoided = [*unfit, *state.host_jobs] if unfit else []

@@ -42,7 +42,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.slurm.srun_command import allocation_from, array_task
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import is_mesh_worker
-from slurm_ft.run_folder import event_log, preserved
+from slurm_ft.run_folder import event_log, linked_files, preserved
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
@@ -118,10 +118,11 @@ def supervise_run(
 
 def begin_shared_session(paths: RunPaths, spec: RunSpec, location: HeadLocation, lease: Lease) -> None:
     """Prepares a session that has no nodes of its own. `location.job_id` is its job array. Raises SlurmFTError."""
-    with _writing_folder(paths):
+    with writing_folder(paths):
         _enter_folder(paths, spec, location, lease)
         session = _new_session(paths, spec, replace(location, hosts=()))
         retry(replace(session, gpus_per_host=allocation_from(os.environ).gpus_per_host).write, paths)
+        retry(linked_files.write, paths.save_deadline, "")  # that of an earlier job which had the run to itself
         create_jit_directory(paths, spec)
         make_keys(paths)
 
@@ -242,14 +243,15 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
 
 def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
     """Acquires the lease, and enters the folder. Returns the lease. Raises UsageError or RunFolderError."""
-    with _writing_folder(paths):
+    with writing_folder(paths):
         lease = retry(_acquire_lease, paths, spec, location)
         _enter_folder(paths, spec, location, lease)
     return lease
 
 
 @contextlib.contextmanager
-def _writing_folder(paths: RunPaths) -> Iterator[None]:
+def writing_folder(paths: RunPaths) -> Iterator[None]:
+    """Turns an OSError into a RunFolderError."""
     try:
         yield
     except OSError as error:

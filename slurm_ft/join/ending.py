@@ -23,7 +23,7 @@ from slurm_ft.head.alarm import WARNING_TOLERANCE
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import JobView, SlurmClient
-from slurm_ft.submit.time_limit import is_fatal, lead_seconds, warning_seconds
+from slurm_ft.submit.time_limit import SLACK_SECONDS, is_fatal, lead_seconds, warning_seconds
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_number
 from slurm_ft.wire.job_messages import LeaveRequest
@@ -33,9 +33,8 @@ RETRY_INTERVAL = 30.0
 LIMIT_POLL_INTERVAL = 300.0
 ESTIMATE_POLL_INTERVAL = 5.0
 REQUEST_POLL_INTERVAL = 1.0
-LIMIT_MARGIN = 10.0
-"""Seconds before the time limit at which the replicas are stopped at the latest."""
 WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+INTERRUPTS = (signal.SIGINT, signal.SIGHUP)
 
 
 class JobEnding:
@@ -45,6 +44,7 @@ class JobEnding:
         self._paths = paths
         self._policy = policy
         self._on_change = on_change
+        self._job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
         self._request: LeaveRequest | None = None
         self._due = math.inf
         self._extra_lead = 0.0
@@ -67,30 +67,27 @@ class JobEnding:
 
     def handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
-        own_warning = job_signal.number if job_signal else 0
-        for number in {*WARNING_SIGNALS, own_warning} - {0}:
-            loop.add_signal_handler(number, self._on_warning)
-        for number in (signal.SIGINT, signal.SIGHUP):
-            loop.add_signal_handler(number, self._on_interrupt)
-        loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
+        own_warning = self._job_signal.number if self._job_signal else 0
+        for number in {*WARNING_SIGNALS, *INTERRUPTS, signal.SIGTERM, own_warning} - {0}:
+            loop.add_signal_handler(number, partial(self._on_signal, number))
 
-    def _on_warning(self) -> None:
-        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
+    def _on_signal(self, number: int) -> None:
+        """A job's --signal that also means "stop", such as SIGTERM, is a warning only near the time limit."""
+        job_signal = self._job_signal
         time_left = self.ends - time.time() if self.ends else math.inf
-        is_for_limit = job_signal is not None and time_left <= job_signal.seconds + WARNING_TOLERANCE
-        within = time_left - LIMIT_MARGIN if is_for_limit else self._policy.save_within
-        self._leave(LeaveCause.TIME_LIMIT, "its time limit or a preemption is near", within)
+        is_near_limit = job_signal is not None and time_left <= job_signal.seconds + WARNING_TOLERANCE
+        is_own_warning = job_signal is not None and is_near_limit and number == job_signal.number
+        if number == signal.SIGTERM and not is_own_warning:
+            self._leave(LeaveCause.REQUESTED, "it received SIGTERM", KILL_WAIT, is_signaled=True)
+        elif number in INTERRUPTS and not is_own_warning:
+            self.is_interrupted = self._request is not None
+            self._leave(LeaveCause.REQUESTED, "it was interrupted", self._patience)
+        else:
+            within = _less_margin(time_left) if is_near_limit else self._policy.save_within
+            self._leave(LeaveCause.TIME_LIMIT, "its time limit or a preemption is near", within)
 
     def leave_without_script(self) -> None:
         self._leave(LeaveCause.LOST, "the node of its script has failed", self._patience)
-
-    def _on_interrupt(self) -> None:
-        self.is_interrupted = self._request is not None
-        self._leave(LeaveCause.REQUESTED, "it was interrupted", self._patience)
-
-    def _on_sigterm(self) -> None:
-        self._leave(LeaveCause.REQUESTED, "it received SIGTERM", KILL_WAIT, is_signaled=True)
 
     @property
     def _patience(self) -> float:
@@ -138,14 +135,19 @@ class JobEnding:
 
     def _lead(self, time_limit: float) -> float:
         """Returns how many seconds before its time limit the job begins to leave. It trains for half of its time."""
-        job_signal = job_signals.parse_signal(os.environ.get(env.SIGNAL, ""))
+        job_signal = self._job_signal
         lead: float = warning_seconds(self._policy)
         if job_signal is not None:
             lead = lead_seconds(self._policy, job_signal, is_fatal(job_signal, os.environ))
         return min(lead + self._extra_lead, time_limit / 2)
 
     def _time_to_leave(self, time_left: float) -> float:
-        return min(time_left, warning_seconds(self._policy) + self._extra_lead) - LIMIT_MARGIN
+        return _less_margin(min(time_left, warning_seconds(self._policy) + self._extra_lead))
+
+
+def _less_margin(seconds: float) -> float:
+    """Returns how many of a job's last seconds its replicas may use. It needs the rest to end them and to requeue."""
+    return seconds - min(SLACK_SECONDS, seconds / 3)
 
 
 def _consume(path: Path) -> bool:

@@ -53,14 +53,11 @@ class Claimant:
         return int(self.location.job_id.partition("_")[2])
 
     def claim_after(self, current: Claim, silence: float = 0.0) -> Lease | None:
-        """Claims the next epoch. Returns None if another job was first, or the run folder is unavailable."""
+        """Claims the next epoch. Returns None if another job was first. Raises OSError."""
         now = time.time()
         claim = Claim(current.epoch + 1, self.location.host, leases.machine(), os.getpid(), self.location.job_id)
         claim = replace(claim, at=now, up=now, silence=silence, before=current.last_head)
-        with contextlib.suppress(OSError):
-            if leases.take(self.paths.lease, claim):
-                return Lease(self.paths.lease, claim)
-        return None
+        return Lease(self.paths.lease, claim) if leases.take(self.paths.lease, claim) else None
 
 
 class Seat:
@@ -111,7 +108,10 @@ class Seat:
             is_offered = current.is_resigned and unchanged >= (LEAVER_DELAY if is_leaving() else 0.0)
             if not is_offered and not is_lost:
                 continue
-            lease = await asyncio.to_thread(claimant.claim_after, current, 0.0 if is_offered else silence())
+            try:
+                lease = await asyncio.to_thread(claimant.claim_after, current, 0.0 if is_offered else silence())
+            except OSError:  # the ranks keep their state until the run folder is back
+                continue
             if lease is not None:
                 print_status(f"the head moves from job {current.job_id} to this one")
                 self.take(lease)

@@ -16,13 +16,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+from slurm_ft.core.job_decisions import Refusal
 from slurm_ft.core.job_state import LeaveCause
 from slurm_ft.core.run_end import needs_session_for_first
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
+from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError, UsageError
 from slurm_ft.head.exclusion import last_state
 from slurm_ft.head.head import CONTROLLER_START_TIMEOUT, HeadLocation, print_status
-from slurm_ft.head.session import begin_shared_session
+from slurm_ft.head.session import begin_shared_session, writing_folder
 from slurm_ft.join import fit, stay, task_end
 from slurm_ft.join.event_copy import copying_events
 from slurm_ft.join.guard import guarding
@@ -38,6 +39,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.util import log_level, lookup
 from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.storage import retry
 
 HEIR = "slurm_ft.join.heir"
 HEAD_END_TIMEOUT = 120.0
@@ -60,7 +62,8 @@ def take_part(paths: RunPaths, spec: RunSpec, location: HeadLocation, job_log: J
     claimant = Claimant(paths, spec, replace(location, job_id=array_task(os.environ)), job_log)
     while True:
         since = time.monotonic()
-        turn = _wait_for_turn(claimant)
+        with writing_folder(paths):
+            turn = _wait_for_turn(claimant)
         if turn.code is not None:
             return task_end.follow_end(claimant, turn.code)
         outcome, ended = asyncio.run(_stay(claimant, turn, since))
@@ -81,32 +84,24 @@ def take_part(paths: RunPaths, spec: RunSpec, location: HeadLocation, job_log: J
 
 
 def _wait_for_turn(claimant: Claimant) -> _Turn:
-    """Waits until this job has the lease, another's head runs, or the run is over. Raises Held."""
+    """Waits until this job has the lease, another's head runs, or the run is over. Raises Held and OSError."""
     watch = LeaseWatch()
     previous = None
     while True:
-        claim = _newest_claim(claimant.paths)
+        claim = retry(leases.newest, claimant.paths.lease) or Claim(0)
         unchanged = watch.unchanged(time.monotonic(), claim)
-        if claim is not None:
-            is_own = array_of(claim.job_id) == claimant.array
-            if is_own and claim.ended is not None and claim.ended in FINAL_CODES:
-                return _Turn(code=claim.ended)
-            if _is_free(claim, unchanged, claimant.spec.policy.head_timeout):
-                if turn := _claim(claimant, claim, unchanged):
-                    return turn
-            elif previous not in (None, claim) and claim.beat >= leases.CONTROLLER_BEAT_OFFSET:
-                if not is_own:
-                    raise leases.held_by(claim)
-                return _Turn()
+        is_own = array_of(claim.job_id) == claimant.array
+        if is_own and claim.ended is not None and claim.ended in FINAL_CODES:
+            return _Turn(code=claim.ended)
+        if _is_free(claim, unchanged, claimant.spec.policy.head_timeout):
+            if turn := _claim(claimant, claim, unchanged):
+                return turn
+        elif previous not in (None, claim) and claim.beat >= leases.CONTROLLER_BEAT_OFFSET:
+            if not is_own:
+                raise leases.held_by(claim)
+            return _Turn()
         previous = claim
         time.sleep(stay.POLL_INTERVAL)
-
-
-def _newest_claim(paths: RunPaths) -> Claim | None:
-    """Returns None while the run folder is unavailable."""
-    with contextlib.suppress(OSError):
-        return leases.newest(paths.lease) or Claim(0)
-    return None
 
 
 def _is_free(claim: Claim, unchanged: float, head_timeout: float) -> bool:
@@ -119,7 +114,7 @@ def _is_free(claim: Claim, unchanged: float, head_timeout: float) -> bool:
 def _claim(claimant: Claimant, current: Claim, silence: float) -> _Turn | None:
     is_own = array_of(current.job_id) == claimant.array or not current.job_id
     continues = bool(current.epoch) and current.ended is None and is_own and _has_open_session(claimant)
-    lease = claimant.claim_after(current, silence if continues and not current.is_resigned else 0.0)
+    lease = retry(claimant.claim_after, current, silence if continues and not current.is_resigned else 0.0)
     if lease is None:
         return None
     if not continues:
@@ -164,7 +159,10 @@ async def _stay(claimant: Claimant, turn: _Turn, since: float) -> tuple[Outcome,
         seat.take(turn.lease, turn.is_new_session)
     try:
         request = stay.JoinRequest(lambda: paths, command=claimant.spec.replica.command)
-        await asyncio.to_thread(fit.check_version, paths)
+        try:
+            await asyncio.to_thread(fit.check_version, paths)
+        except UsageError as error:  # after an upgrade, it fits once the older jobs have left
+            return Outcome(error.message, refusal=Refusal(error.message, error.hint)), None
         candidate = await asyncio.to_thread(stay.prepare, paths, request, since)
         with contextlib.ExitStack() as stack:
             if candidate.own.holds_cores:

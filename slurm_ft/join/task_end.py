@@ -67,16 +67,21 @@ def after_run(claimant: Claimant, outcome: Outcome, code: int, has_script: bool 
 
 def _claim_success(claimant: Claimant) -> bool:
     """Returns whether this is the one job that exits with 0. One that Slurm is ending could not. Raises OSError."""
-    client = SlurmClient()
     task = claimant.location.job_id
-    view = RetryBudget().call(partial(client.job, task))
-    if isinstance(view, JobView) and (view.state.is_ending or isinstance(client.preemption(task), Preemption)):
+    view = RetryBudget().call(partial(SlurmClient().job, task))
+    if isinstance(view, JobView) and (view.state.is_ending or _is_preempted(task)):
         return False
+    mark = claimant.paths.success_mark(claimant.array)
     try:
-        claimant.paths.success_mark(claimant.array).touch(exist_ok=False)
+        with mark.open("x") as file:
+            file.write(task)
     except FileExistsError:
-        return False
+        return mark.read_text() == task  # it was requeued during the later lines of its script
     return True
+
+
+def _is_preempted(task: str) -> bool:
+    return isinstance(SlurmClient().preemption(task), Preemption)
 
 
 def _end_array(claimant: Claimant, code: int, has_script: bool) -> None:
@@ -120,8 +125,8 @@ def _why_not_requeue(claimant: Claimant, outcome: Outcome) -> str | None:
         return "the run has --no-requeue"
     if 0 <= policy.max_requeues <= restarts:
         return f"it has reached its limit, --max-requeues={policy.max_requeues}"
-    if outcome.cause is LeaveCause.PREEMPTED:  # that is not the run's fault, however early it comes
-        return None
+    if outcome.cause is LeaveCause.PREEMPTED or _is_preempted(claimant.location.job_id):
+        return None  # that is not the run's fault, however early it comes
     # Jobs that are given the same node get into the run one at a time.
     limit = max(MIN_VAIN_STAYS, policy.jobs)
     if _count_vain_stays(claimant, outcome) >= limit:
@@ -153,6 +158,8 @@ def _requeue(claimant: Claimant, outcome: Outcome) -> str | None:
     if isinstance(view, JobView) and not view.requeue:
         return "Slurm does not allow it for this job (submit with --requeue)"
     has_shrunk = isinstance(view, JobView) and view.nodes < size
-    unfit = claimant.location.hosts if outcome.refusal is not None else ()
+    has_never_trained = outcome.has_joined and not outcome.has_trained
+    has_failed_here = has_never_trained and outcome.cause is None and outcome.run_code is not None
+    unfit = claimant.location.hosts if outcome.refusal is not None or has_failed_here else ()
     requeue_job(claimant.paths, client, task, size, has_shrunk, unfit)
     return None

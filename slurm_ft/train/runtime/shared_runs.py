@@ -1,4 +1,4 @@
-"""What a run that several jobs share (`--jobs`) asks of its global batch. Needs only the standard library.
+"""What a run that several jobs share (`--jobs`) asks of its script. Needs only the standard library.
 
 A *micro-batch* here is one forward and backward pass of a whole replica.
 """
@@ -28,6 +28,19 @@ def replicas_per_job(info: RankInfo) -> int:
     """Returns how many replicas start together: all, unless several jobs share the run."""
     jobs = int(os.environ.get(env.JOBS) or 1)
     return max(info.replicas // jobs, 1)
+
+
+def check_manager(min_replica_size: int, checks_batch: bool) -> None:
+    """Refuses a torchft Manager with which a job could not train alone, or would train a smaller batch."""
+    if requires_constant_batch() and not checks_batch:
+        refuse_varying_batch("this script", has_trained=False)
+    if int(os.environ.get(env.JOBS) or 1) == 1:
+        return
+    info = RankInfo.from_environ()
+    fitting = max(replicas_per_job(info), info.min_replicas)
+    if min_replica_size > fitting:
+        cause = f"the script's min_replica_size is {min_replica_size}, so a job would idle until other jobs start"
+        refusal.refuse(cause, f"with --jobs, use min_replica_size={fitting}")
 
 
 def refuse_varying_batch(subject: str, has_trained: bool) -> None:

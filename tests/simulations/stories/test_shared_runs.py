@@ -1,14 +1,19 @@
 """The tasks of a job array share a run. judge.py and array_judge.py in tests/simulations/virtual/replicas check it."""
 
+import errno
+import signal
 from dataclasses import replace
 
 import pytest
 
 pytest.importorskip("torchft")
 
+from slurm_ft import env
 from slurm_ft.core.events import Kind
 from slurm_ft.core.transitions import EXIT_SIGTERM
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.run_folder import lease, linked_files
+from slurm_ft.util.files import read_json, write_json
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas.arrays import ENDING
@@ -157,3 +162,98 @@ def test_a_stop_ends_all_jobs():
     training = run(Visit(), Visit(), WAITING, strikes=[Strike("stop", "begins step 3")], code=EXIT_SIGTERM)
     assert len(saved_steps(training.cluster)) == 1
     assert len(training.queue.started) == 2
+
+
+def start(training, index, host, **options):
+    """Starts a task of an array of two."""
+    return training.cluster.join([host], id=str(8 - index), task=f"7_{index}", may_requeue=True, **options)
+
+
+def wait_for_end(training, job):
+    training.cluster.until(lambda: job.state != "RUNNING" and not training.cluster.slurm.processes_of(job), within=400)
+    return job.state
+
+
+def test_sigterm_as_the_warning_of_the_time_limit_saves_and_requeues():
+    with replicating(1, shared_script(Visit(), WAITING, steps=100)) as training:
+        job = start(training, 0, "node0", time_limit=100, environ={env.SIGNAL: "B:TERM@40"})
+        training.cluster.trains(0)
+        job.script.signal(signal.SIGTERM)
+        assert wait_for_end(training, job) == "REQUEUED"
+        assert saved_steps(training.cluster)
+
+
+def test_the_time_limit_hastens_a_leave_that_has_begun():
+    with replicating(1, shared_script(Visit(), WAITING, steps=100, restart_seconds=300.0)) as training:
+        cluster = training.cluster
+        job = start(training, 0, "node0", time_limit=70)
+        cluster.trains(0)
+        start(training, 1, "node1")
+        cluster.trains(1)
+        cluster.signal(signal.SIGKILL, "rank", host="node1")
+        cluster.paths.leave_request(cluster.events(Kind.JOB_JOINED)[0].data["job"]).touch()
+        assert wait_for_end(training, job) != "TIMEOUT"
+        assert saved_steps(cluster)[-1] == max(state.step for state in training.judge.committed_at)
+
+
+def test_the_deadline_of_an_earlier_single_job_does_not_cut_a_save_short():
+    script = replace(shared_script(Visit(), WAITING, steps=100), step_seconds=40.0)
+    with replicating(1, script) as training:
+        cluster = training.cluster
+        linked_files.write(cluster.paths.save_deadline, str(UNIX_TIME - 3600))
+        start(training, 0, "node0")
+        cluster.until(lambda: len(training.judge.committed_at) > 2, within=200)
+        cluster.paths.stop.touch()
+        (ended,) = cluster.until(lambda: cluster.events(Kind.SAVE_ENDED), within=300)
+        assert ended.data["complete"]
+
+
+def test_the_job_that_has_exited_with_0_does_so_again_after_a_requeue():
+    with replicating(1, shared_script(Visit(), WAITING, steps=3)) as training:
+        for restarts in (0, 1):
+            job = start(training, 0, "node0", restarts=restarts)
+            assert wait_for_end(training, job) == "COMPLETED"
+
+
+def test_a_job_that_cannot_claim_the_lease_says_so_and_ends(monkeypatch):
+    def take(folder, claim):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(lease, "take", take)
+    with replicating(1, shared_script(Visit(), WAITING)) as training:
+        assert wait_for_end(training, start(training, 0, "node0")) == "FAILED"
+        assert any("cannot be written: Disk quota exceeded" in line for line in training.cluster.story())
+
+
+def test_a_job_of_another_version_is_requeued():
+    with replicating(1, shared_script(Visit(), WAITING, steps=100)) as training:
+        cluster = training.cluster
+        start(training, 0, "node0")
+        cluster.trains(0)
+        write_json(cluster.paths.session, {**read_json(cluster.paths.session), "version": "0.1"})
+        assert wait_for_end(training, start(training, 1, "node1")) == "REQUEUED"
+
+
+def test_crashes_in_the_only_job_do_not_end_a_run_that_has_trained():
+    with replicating(1, shared_script(Visit(), WAITING, steps=100, save_every=2)) as training:
+        cluster = training.cluster
+        first = start(training, 0, "node0", time_limit=30)
+        assert wait_for_end(training, first) == "REQUEUED"
+        second = start(training, 1, "node1")
+        while second.state == "RUNNING":
+            cluster.wait(0.2)
+            for rank in cluster.ranks():
+                rank.signal(signal.SIGSEGV)
+        assert second.state == "REQUEUED"
+        assert first.is_queued
+
+
+def test_preemptions_before_the_first_commit_do_not_use_a_job_up():
+    with replicating(1, shared_script(Visit(), WAITING, compile_seconds=100.0)) as training:
+        cluster = training.cluster
+        for restarts in range(3):
+            job = start(training, 0, "node0", restarts=restarts)
+            cluster.until(cluster.ranks)
+            cluster.wait(3.0)
+            cluster.slurm.preempt(cluster.now + 300.0, job)
+            assert wait_for_end(training, job) == "REQUEUED"

@@ -7,7 +7,7 @@ import math
 import os
 import signal
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -77,7 +77,7 @@ class Cluster:
         self.batch_script = self._spawn(self.hosts[0], argv, environ)
         self.slurm.run_batch_script(self.slurm.job, self.batch_script)
 
-    def join(self, hosts: list[str], **options) -> Job:
+    def join(self, hosts: list[str], environ: Mapping[str, str] | None = None, **options) -> Job:
         """Starts a further job, whose script is `exec slurm-ft join RUN`. The options are those of `Job`."""
         job = self.slurm.start_job(hosts, **options)
         self.kernel.trace(f"{job} arrives on {','.join(hosts)} with {options}")
@@ -86,6 +86,7 @@ class Cluster:
             "SLURM_JOB_NODELIST": ",".join(hosts),
             "SLURMD_NODENAME": hosts[0],
             "HOME": str(self.paths.root.parent),
+            **(environ or {}),
         }
         if job.task:
             environ["SLURM_ARRAY_JOB_ID"], environ["SLURM_ARRAY_TASK_ID"] = job.task.split("_")

@@ -17,7 +17,7 @@ from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
 from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import LaunchError, RunFailed, UsageError
+from slurm_ft.errors import LaunchError, RunFailed, RunFolderError, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
 from slurm_ft.join import guard as join_guard
@@ -91,13 +91,13 @@ def head(process: Process) -> int:
 def join(process: Process) -> int:
     """In a task of a job array, it is `slurm-ft run --jobs N`."""
     paths = RunPaths(_options(process).run_dir)
-    if process.job.task:
-        spec = RunSpec.from_json(read_json(paths.spec))
-        location = HeadLocation(process.job.id, process.job.allocated, process.host, process.host)
-        return shared.take_part(paths, spec, location, lambda has_session: nullcontext())
     try:
+        if process.job.task:
+            spec = RunSpec.from_json(read_json(paths.spec))
+            location = HeadLocation(process.job.id, process.job.allocated, process.host, process.host)
+            return shared.take_part(paths, spec, location, lambda has_session: nullcontext())
         stay.join(stay.JoinRequest(lambda: paths))
-    except UsageError as error:
+    except (UsageError, RunFolderError) as error:
         process.kernel.trace(f"{process} raises {error!r}")
         return error.exit_code
     return 0

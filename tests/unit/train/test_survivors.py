@@ -16,11 +16,14 @@ from unittest import mock
 
 import pytest
 
+from slurm_ft import env
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.timeouts import rank_timeouts
 from slurm_ft.train import notices
 from slurm_ft.train.replicas import group_setup, survivors
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.communication.connections import shut_down
+from slurm_ft.train.runtime.rank_info import RankInfo
 from tests.support.waiting import wait_until
 
 
@@ -81,6 +84,7 @@ class Manager:
         timeout: timedelta = timedelta(seconds=60),
         quorum_timeout: timedelta = timedelta(seconds=60),
         connect_timeout: timedelta = timedelta(seconds=60),
+        min_replica_size: int = 1,
     ) -> None:
         self._pg = pg
         self._timeout = timeout
@@ -89,7 +93,7 @@ class Manager:
         self._logger = SimpleNamespace(_replica_id="replica_0:aaaa")
         self.members: list[str] = []
         self.quorum_id = 0
-        self._min_replica_size = 1
+        self._min_replica_size = min_replica_size
         self._store = SimpleNamespace(port=getattr(pg, "store_port", 1))
         self._client = SimpleNamespace(_quorum=self._result, other=5)
 
@@ -118,6 +122,21 @@ def make(monkeypatch: pytest.MonkeyPatch) -> Any:
     build.reports = reports  # type: ignore[attr-defined]
     build.module = module  # type: ignore[attr-defined]
     return build
+
+
+@pytest.mark.parametrize(
+    ("constant_batch", "minimum", "hint"), [("1", 1, "--varying-batch"), ("", 3, "min_replica_size=2"), ("", 2, "")]
+)
+def test_a_shared_run_refuses_a_manager_that_depends_on_the_queue(
+    make, peer, monkeypatch, constant_batch, minimum, hint
+) -> None:
+    hints = []
+    monkeypatch.setattr(refusal, "refuse", lambda cause, hint: hints.append(hint))
+    monkeypatch.setattr(RankInfo, "from_environ", lambda: SimpleNamespace(replicas=8, min_replicas=1))
+    monkeypatch.setenv(env.JOBS, "4")
+    monkeypatch.setenv(env.CONSTANT_BATCH, constant_batch)
+    make(ProcessGroupGloo(peer), min_replica_size=minimum)
+    assert [hint in each for each in hints] == ([True] if hint else [])
 
 
 def test_slow_quorum_is_reported_once(make, peer, monkeypatch) -> None:

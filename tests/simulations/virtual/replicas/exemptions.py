@@ -164,6 +164,11 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
     return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
 
 
+def silent_until_time_limit(judge, holder, lost_steps):
+    """The holder was frozen or cut off when its job had to leave, and Slurm has ended that job."""
+    return holder.processes[0].job.state == "TIMEOUT" and _has_silencing_fault(judge, holder)
+
+
 def lost_without_no_kill(judge, holder, lost_steps):
     """The head has died with a node of the holder's job, which lacks --no-kill, so that Slurm has ended all of it."""
     job = holder.processes[0].job
@@ -180,6 +185,7 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
     peer_lost_as_it_left,
+    silent_until_time_limit,
     lost_without_no_kill,
 )
 

@@ -20,7 +20,7 @@ from slurm_ft.util import procfs
 def job_warnings(environ: Mapping[str, str] = os.environ, is_shared: bool = False) -> list[str]:
     """Returns warnings about the job's configuration, to print before the run starts."""
     warnings = []
-    if warning := signal_warning(environ):
+    if warning := signal_warning(environ, is_shared):
         warnings.append(warning)
     if environ.get("SLURM_STEPMGR") and not is_shared:  # a shared run outlives each of its jobs
         warnings.append(

@@ -74,7 +74,7 @@ def is_fatal(job_signal: JobSignal, environ: Mapping[str, str]) -> bool:
     return "SLURM_STEP_ID" in environ or warning_would_kill(environ, number=job_signal.number)
 
 
-def signal_warning(environ: Mapping[str, str] = os.environ) -> str | None:
+def signal_warning(environ: Mapping[str, str] = os.environ, is_shared: bool = False) -> str | None:
     """Returns advice if the job's --signal would not reach slurm-ft."""
     job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
     if job_signal is None or not job_signal.number:
@@ -92,7 +92,9 @@ def signal_warning(environ: Mapping[str, str] = os.environ) -> str | None:
         )
     remedy = "write `exec slurm-ft run ...` as its last line"
     if job_signal.number not in STOP_SIGNALS:
-        remedy += f", or, if it has more to do, begin it with `trap '' {name.removeprefix('SIG')}`"
+        # A job of a shared run learns of Slurm's SIGTERM from its job steps, so the shell need only survive it.
+        names = name.removeprefix("SIG") + (" TERM" if is_shared else "")
+        remedy += f", or, if it has more to do, begin it with `trap '' {names}`"
     if warning_would_kill(environ, number=job_signal.number):
         return f"the time limit warning ({name}) would kill the batch script, so the run has to stop earlier: {remedy}"
     if _shell_defers_signal(job_signal.number, environ):

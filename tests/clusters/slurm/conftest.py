@@ -45,6 +45,13 @@ def slurm_programs(slurm_root: str) -> None:
         pytest.skip(f"{error.message} ({error.hint})")
 
 
+@pytest.fixture(scope="session")
+def needs_stepmgr(slurm_programs: None, slurm_root: str) -> None:
+    version = subprocess.run([config.program("slurmctld", slurm_root), "-V"], capture_output=True, text=True).stdout
+    if tuple(map(int, version.split()[-1].split(".")[:2])) < (24, 5):
+        pytest.skip(f"{version.strip()} has no --stepmgr")
+
+
 @pytest.fixture
 def short_folder(slurm_programs: None) -> Iterator[Path]:
     """A directory whose path is short enough for Unix sockets. Stops any cluster that the test leaves there."""

@@ -17,7 +17,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
 from tests.clusters.slurm.jobs import ENDLESS, PROGRAMS, Job
 from tests.support.waiting import wait_until
@@ -89,11 +88,8 @@ def test_a_cancelled_run_leaves_slurm(devcluster: DevCluster, submit: Submit) ->
 
 
 def test_stepmgr_job_steps_are_listed_and_the_run_warns(
-    slurm_programs: None, slurm_root: str, short_folder: Path, tmp_path: Path
+    needs_stepmgr: None, slurm_root: str, short_folder: Path, tmp_path: Path
 ) -> None:
-    version = subprocess.run([config.program("slurmctld", slurm_root), "-V"], capture_output=True, text=True).stdout
-    if tuple(map(int, version.split()[-1].split(".")[:2])) < (24, 5):
-        pytest.skip(f"{version.strip()} has no --stepmgr")
     with DevCluster(hosts=2, folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, stepmgr=True) as cluster:
         end = tmp_path / "end"
         job = Job(cluster, tmp_path, "--replicas", "2", "--", "python", str(PROGRAMS / "until.py"), str(end))

@@ -15,6 +15,7 @@ joined_run = driver.joined_run  # the fixture
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --nodes={nodes} --exclusive --time=1:00:00 --partition=low --output=%A_%a.log
+trap '' USR2 TERM
 slurm-ft run --run-dir run --replicas {nodes} {program} || exit
 echo "$SLURM_ARRAY_TASK_ID" >> after_training
 """
@@ -33,7 +34,7 @@ def head_of(run):
 
 
 def test_a_run_outlives_each_of_its_jobs(joined_run):
-    run = joined_run(node_timeout=10, proctrack="linuxproc")
+    run = joined_run(node_timeout=10)
     array = submit(run, nodes=2)
     run.sbatch("cp after_training dependent", f"--dependency=afterok:{array}")
     run.trains(0, attempt=1)
@@ -59,6 +60,22 @@ def test_a_run_outlives_each_of_its_jobs(joined_run):
     run.cluster.revive_host(node)
     run.has_left_no_job()
     assert (run.folder / "dependent").read_text() == f"{first.partition('_')[2]}\n"
+
+
+def test_a_run_outlives_the_node_that_manages_the_steps_of_its_head(joined_run, needs_stepmgr):
+    run = joined_run(hosts=4, node_timeout=10, stepmgr=True)
+    submit(run, nodes=4)
+    for replica in range(4):
+        run.trains(replica, attempt=1)
+    job, node, _ = head_of(run)
+    others = [event.replica for event in run.events(Kind.REPLICA_PLACED) if event.data["job_id"] != job]
+    run.cluster.kill_host(node)
+    run.until(Kind.ADOPTED)
+    run.job_event(Kind.JOB_LEFT, job)
+    assert [len(run.events(Kind.RANKS_STARTED, replica)) for replica in others] == [1, 1]
+    finish_loop(run)
+    run.cluster.revive_host(node)
+    run.has_left_no_job()
 
 
 def test_jobs_that_end_together_save_once(joined_run):

@@ -197,12 +197,11 @@ def test_the_time_limit_hastens_a_leave_that_has_begun():
 
 
 def test_the_deadline_of_an_earlier_single_job_does_not_cut_a_save_short():
-    script = replace(shared_script(Visit(), WAITING, steps=100), step_seconds=40.0)
-    with replicating(1, script) as training:
+    with replicating(1, shared_script(Visit(), WAITING, steps=100, write_seconds=80.0)) as training:
         cluster = training.cluster
         linked_files.write(cluster.paths.save_deadline, str(UNIX_TIME - 3600))
         start(training, 0, "node0")
-        cluster.until(lambda: len(training.judge.committed_at) > 2, within=200)
+        cluster.trains(0)
         cluster.paths.stop.touch()
         (ended,) = cluster.until(lambda: cluster.events(Kind.SAVE_ENDED), within=300)
         assert ended.data["complete"]
@@ -249,11 +248,11 @@ def test_crashes_in_the_only_job_do_not_end_a_run_that_has_trained():
 
 
 def test_preemptions_before_the_first_commit_do_not_use_a_job_up():
-    with replicating(1, shared_script(Visit(), WAITING, compile_seconds=100.0)) as training:
+    with replicating(1, shared_script(Visit(), WAITING)) as training:
         cluster = training.cluster
         for restarts in range(3):
             job = start(training, 0, "node0", restarts=restarts)
             cluster.until(cluster.ranks)
-            cluster.wait(3.0)
-            cluster.slurm.preempt(cluster.now + 300.0, job)
+            cluster.signal(signal.SIGSTOP, "rank", host="node0")  # as during long imports
+            cluster.slurm.preempt(cluster.now + 120.0, job)
             assert wait_for_end(training, job) == "REQUEUED"

@@ -367,7 +367,8 @@ def _stop(now: float, replica: Replica, state: RunState, policy: Policy, why_end
         return EndStep(replica.id, State.STOPPED, why, policy.kill_grace, reason), why
     departure = state.departure_of(replica)
     time_left = departure.due - now if departure else math.inf  # its job must yet requeue itself
-    if state.stop and state.save and replica.state in RANKS_RUN and time_left > 0:
+    has_time = time_left > 0 or job_decisions.may_save_until_killed(replica, state)
+    if state.stop and state.save and replica.state in RANKS_RUN and has_time:
         return None, f"{why}; the ranks have {max(0.0, state.save.due - now):.0f} s left to save a checkpoint"
     grace = policy.stop_grace if replica.state in RANKS_RUN else policy.kill_grace
     grace = min(grace, max(policy.kill_grace, time_left))

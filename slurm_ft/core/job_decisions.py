@@ -233,9 +233,17 @@ def leave(now: float, replica: Replica, departure: Departure, state: RunState, p
     why = departure.why
     if replica.state in (State.PENDING, State.PARKED):
         return VacateReplica(replica.id, why), why
-    if now < departure.due and (wait := _wait_before_stop(now, replica, departure, state)):
+    has_time = now < departure.due or may_save_until_killed(replica, state)
+    if has_time and (wait := _wait_before_stop(now, replica, departure, state)):
         return None, f"{why}; {wait}"
     return EndStep(replica.id, State.PENDING, why, policy.kill_grace, Reason.LEAVE), why
+
+
+def may_save_until_killed(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica owes a checkpoint after Slurm's SIGTERM. An earlier stop would only lose that."""
+    departure = state.departure_of(replica)
+    is_signaled = departure is not None and departure.is_signaled and departure.cause is not LeaveCause.LOST
+    return is_signaled and replica.is_donor and state.save is not None and state.save.awaits(replica.id)
 
 
 def _wait_before_stop(now: float, replica: Replica, departure: Departure, state: RunState) -> str | None:
@@ -251,7 +259,8 @@ def _wait_before_stop(now: float, replica: Replica, departure: Departure, state:
         return None
     if is_only_starting or not state.uses_torchft:
         # It may be in a quorum already, whose vote would fail without it.
-        has_peers = any(peer.state in RANKS_RUN and not state.departure_of(peer) for peer in state.replicas)
+        running = (peer for peer in state.replicas if peer.state in RANKS_RUN and peer is not replica)
+        has_peers = any(peer.is_donor or not state.departure_of(peer) for peer in running)
         return "waiting for its first commit" if has_peers and _may_pause(replica, state) else None
 
     donors = _staying_donors(state)

@@ -211,6 +211,7 @@ class Replica:
         was_excused: Whether a failure was put down to that memory. Only one is, so that free restarts cannot loop.
         healed_steps: The number of sync steps in the state that this attempt has last received from a peer.
         has_left: Whether this attempt has shut its torchft Managers down, so that no peer can heal from it.
+        left_at: When it did so.
         is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
         serving_ranks: Those that have finished the training of a mesh, and still answer its calls.
         tested_failure: The number of the last failure after which its nodes were tested in pairs.
@@ -270,6 +271,7 @@ class Replica:
     healed_steps: int = 0
     is_stranded: bool = False
     has_left: bool = False
+    left_at: float = 0.0
     serving_ranks: frozenset[int] = frozenset()
     tested_failure: int = 0
     has_saved_weights: bool = False

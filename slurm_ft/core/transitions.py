@@ -399,7 +399,14 @@ def _is_told_to_exit(state: RunState, replica: Replica) -> bool:
         return True
     if not state.stop or state.save is None:
         return False
-    return state.save.asked(replica.id, replica.attempt)
+    return state.save.asked(replica.id, replica.attempt) and not _had_left_before(state.save, replica)
+
+
+def _had_left_before(save: saves.PendingSave, replica: Replica) -> bool:
+    """Returns whether the replica's script had shut its Manager down before any request, and has ignored this one."""
+    is_first_request = not save.repeats
+    has_noticed = bool(save.signalled or save.parts_of(replica.id))
+    return replica.has_left and replica.left_at < save.began and is_first_request and not has_noticed
 
 
 def _track_completion(state: RunState, replica: Replica, event: Event) -> RunState:
@@ -421,7 +428,7 @@ def _membership(state: RunState, replica: Replica, event: Event) -> RunState:
     has_left = event.kind is Kind.MEMBER_LEFT
     is_current = event.data.get("attempt") == replica.attempt
     if is_current and has_left != replica.has_left:
-        state = state.with_replica(replace(replica, has_left=has_left))
+        state = state.with_replica(replace(replica, has_left=has_left, left_at=event.t))
         if has_left:
             state = replace(state, last_departure=event.t)
     if size := get_int(event.data, "min_replica_size"):

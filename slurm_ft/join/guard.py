@@ -53,13 +53,10 @@ def guarding(own: Session, program: Sequence[str] = ("-m", __name__)) -> Iterato
         client.terminate()
 
 
-def wait_for_loss(job_id: str, script_host: str) -> None:
-    """Returns once Slurm has removed that node from the job."""
-    while True:
-        time.sleep(POLL_INTERVAL)
-        view = SlurmClient().job(job_id)
-        if isinstance(view, JobView) and view.nodelist and script_host not in expand(view.nodelist):
-            return
+def has_lost_node(job_id: str, host: str) -> bool:
+    """Returns whether Slurm has removed the node from the job."""
+    view = SlurmClient().job(job_id)
+    return isinstance(view, JobView) and bool(view.nodelist) and host not in expand(view.nodelist)
 
 
 def cancel(job_id: str) -> None:
@@ -69,7 +66,9 @@ def cancel(job_id: str) -> None:
 
 
 def guard(job_id: str, script_host: str) -> None:
-    wait_for_loss(job_id, script_host)
+    time.sleep(POLL_INTERVAL)
+    while not has_lost_node(job_id, script_host):
+        time.sleep(POLL_INTERVAL)
     cancel(job_id)
 
 

@@ -12,13 +12,17 @@ import os
 import sys
 import time
 
+from slurm_ft.agent.failover import MAX_STAGGER
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.head.head import HeadLocation, print_status
 from slurm_ft.join import guard, shared, task_end
+from slurm_ft.join.probe_task import controller_error
 from slurm_ft.join.seat import Claimant, Seat
 from slurm_ft.join.service import Candidate
 from slurm_ft.launch.base import Session
 from slurm_ft.observe.shared_runs import FINAL_CODES
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.placement import head_address
@@ -26,21 +30,49 @@ from slurm_ft.util.files import read_json
 from slurm_ft.util.processes import redirect_output
 from slurm_ft.util.storage import retry
 
+POLL_INTERVAL = 2.0
+
 
 def inherit(run_folder: str, stay: str, job_id: str, script_host: str) -> None:
     """`stay` is the job's `JoinedJob.id`."""
-    guard.wait_for_loss(job_id, script_host)
+    paths = RunPaths(run_folder)
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
+    _wait_for_loss(paths, job_id, script_host, spec.policy.head_timeout + MAX_STAGGER)
     try:
-        _leave(run_folder, stay, job_id)
+        _leave(paths, spec, stay, job_id)
     finally:
         if not SlurmClient().is_ending(job_id):  # scancel would undo the requeue
             guard.cancel(job_id)
 
 
-def _leave(run_folder: str, stay: str, job_id: str) -> None:
-    paths = RunPaths(run_folder)
+def _wait_for_loss(paths: RunPaths, job_id: str, script_host: str, election_seconds: float) -> None:
+    """Returns once Slurm has given the script's node up, or the script has failed to replace a head that is gone.
+
+    Slurm needs five minutes by default, in which the job may reach its time limit.
+    """
+    watch = leases.LeaseWatch()
+    asked_at = time.monotonic()
+    while True:
+        time.sleep(POLL_INTERVAL)
+        claim = leases.newest_if_readable(paths.lease)
+        is_stale = watch.unchanged(time.monotonic(), claim) > election_seconds
+        if is_stale and claim is not None and claim.ended is None and _is_controller_gone(paths):
+            return
+        if time.monotonic() - asked_at >= guard.POLL_INTERVAL:
+            if guard.has_lost_node(job_id, script_host):
+                return
+            asked_at = time.monotonic()
+
+
+def _is_controller_gone(paths: RunPaths) -> bool:
+    """One that waits for the file system cannot renew the lease, but its node still accepts connections."""
+    with contextlib.suppress(OSError):
+        return bool(controller_error(linked_files.read(paths.endpoint)))
+    return False
+
+
+def _leave(paths: RunPaths, spec: RunSpec, stay: str, job_id: str) -> None:
     redirect_output(paths.head_log, paths.head_log)
-    spec = RunSpec.from_json(retry(read_json, paths.spec))
     own = retry(Session.read, paths, stay)
     host = os.environ["SLURMD_NODENAME"]
     location = HeadLocation(job_id, own.hosts, host, head_address(host, os.environ, ()))

@@ -51,18 +51,19 @@ def examine(paths: RunPaths, host: str, entries: Sequence[str]) -> NodeReport:
     except (OSError, RunFolderError) as error:
         return {"host": host, "unreadable": error.message if isinstance(error, RunFolderError) else str(error)}
     with ThreadPoolExecutor(len(entries) + 1) as pool:
-        controller_probe = pool.submit(_controller_error, endpoint)
+        controller_probe = pool.submit(controller_error, endpoint)
         errors = pool.map(_listener_error, entries)
         report: NodeReport = {"host": host, "traits": node_traits(replica)}
         report["errors"] = {entry: error for entry, error in zip(entries, errors, strict=True) if error}
-    if controller_error := controller_probe.result():
-        report["controller_error"] = controller_error
+    if error := controller_probe.result():
+        report["controller_error"] = error
     elif subnet := _fast_subnet({**os.environ, **replica.environment}, address_towards(endpoint)):
         report["fast_subnet"] = subnet
     return report
 
 
-def _controller_error(endpoint: str) -> str:
+def controller_error(endpoint: str) -> str:
+    """Returns why this node cannot connect to the controller, or '' if it can."""
     target = urlsplit(endpoint)
     try:
         socket.create_connection((target.hostname, target.port or 0), CONNECT_TIMEOUT).close()

@@ -130,13 +130,34 @@ def test_the_other_jobs_replace_a_head_that_is_cut_off():
     assert cluster.attempts()[1:] == [1, 1]
 
 
-def test_the_only_job_saves_and_is_requeued_after_the_node_of_its_script_is_lost():
+@pytest.mark.parametrize("has_no_kill", [True, False])
+def test_the_only_job_saves_and_is_requeued_after_the_node_of_its_script_is_lost(has_no_kill):
     loss = Strike("kill node", "begins step 5", host="head")
-    only = Visit(nodes=2, survives_nodes=True)
+    only = Visit(nodes=2, survives_nodes=has_no_kill)
     training = run(only, WAITING._replace(nodes=2), strikes=[loss], replicas_per_job=2, steps=12)
     assert states(training)[0] == "REQUEUED"
     assert training.cluster.heads()[1] == "node1"
     assert saved_steps(training.cluster)[0] >= 4
+
+
+def test_the_guard_does_not_replace_a_head_that_only_cannot_renew_its_lease():
+    with replicating(1, shared_script(Visit(2), WAITING, replicas_per_job=2, steps=100)) as training:
+        cluster = training.cluster
+        job = cluster.join(["node0", "node1"], id="8", task="7_0", may_requeue=True)
+        cluster.trains(1)
+        for number in (signal.SIGSTOP, signal.SIGCONT):
+            job.script.signal(number)
+            cluster.signal(number, "controller")
+            cluster.wait(30.0 if number == signal.SIGSTOP else 5.0)
+        assert cluster.heads() == ["node0"]
+        assert not cluster.events(Kind.JOB_LEAVING)
+
+
+def test_a_script_that_has_left_its_training_before_a_stop_finishes_the_run():
+    last = Visit(ending="warning", ends=Moment("writes the final model", 1.0))
+    training = run(last, WAITING, loop="torchft", write_seconds=5.0, steps=3)
+    assert training.cluster.all_events(Kind.STOP_REQUESTED)
+    assert len(training.cluster.sessions) == 1
 
 
 def test_the_job_after_a_killed_one_begins_a_session_and_waits_for_no_state():

@@ -35,7 +35,7 @@ from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health import software
 from slurm_ft.health.isolation import Measurement, Pair
 from slurm_ft.health.pairs import PairTester
-from slurm_ft.join import fit
+from slurm_ft.join import fit, probe_task
 from slurm_ft.keeper import client as keeper_client
 from slurm_ft.keeper import held_copies, remote
 from slurm_ft.keeper import network as keeper_network
@@ -176,7 +176,12 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         traits = {"platform": "", "gpus": 0, "vni": "", "nccl_uses_tcp": True}
         return {"host": host, "traits": traits, "listeners": [], "addresses": [], "state_address": ""}
 
+    def controller_error(endpoint: str) -> str:
+        server = net.servers[endpoint]
+        return "" if server.is_open and net.connects(this_process().host, server.process.host) else "timed out"
+
     return [
+        (probe_task.controller_error, controller_error),
         (channel.AgentServer, partial(Server, net)),
         (channel.AgentClient, partial(Client, net)),
         (channel.make_keys, lambda paths: write_atomic(paths.transport_secret, bytes(32), 0o600)),

@@ -4,7 +4,7 @@ import re
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import FREE
-from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_FAILED, EXIT_TRY_AGAIN
 from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas import exemptions
 from tests.simulations.virtual.replicas.job_judge import LOCAL_KILLS, JobJudge
@@ -60,7 +60,7 @@ class ArrayJudge(JobJudge):
     def _has_lost_last_script(self):
         """Returns whether the head that has ended the run was that of a heir, whose job has no script any more."""
         head = self._cluster.kernel.processes[self._cluster.all_events(Kind.HEAD_STARTED)[-1].data["pid"]]
-        return head.job.allocated[0] not in head.job.hosts
+        return head.role == "heir"
 
     def _has_lost_all_tasks(self):
         return all(map(self._has_cause_to_end, self._cluster.slurm.tasks))
@@ -76,9 +76,10 @@ class ArrayJudge(JobJudge):
         return is_wanted or was_killed or was_cut_off or self._has_given_up(job)
 
     def _has_given_up(self, job):
-        """Faults that keep a job from training must not requeue it without end."""
+        """Faults that keep a job from training, or that fail the run, must not requeue it without end."""
         said = (line for line in self._cluster.kernel.history if f"{job.script}: " in line)
-        return bool(self._judge.faults) and any(map(GIVING_UP.search, said))
+        has_failed_run = job.script is not None and job.script.code == EXIT_FAILED
+        return bool(self._judge.faults) and (has_failed_run or any(map(GIVING_UP.search, said)))
 
     def _check_lost_tasks(self):
         """Until the run has ended, only the user, a kill, repeated faults or no route to Slurm end a task for good."""

@@ -1,5 +1,7 @@
 """Every case in which judge.py accepts a violation. The search counts them by the names of these functions."""
 
+import math
+
 from slurm_ft.core import saves
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_FAILED
@@ -7,6 +9,9 @@ from slurm_ft.train.replicas import fencing
 from tests.simulations.virtual.kernel import UNIX_TIME
 
 NODE_FAULTS = ("cut", "freeze node", "kill node")
+LARGE_FAULTS = (*NODE_FAULTS, "kill job", "kill join", "kill controller")
+RECOVERY = 40.0
+"""Seconds in which the guard of a job replaces a head, gives the lost replicas up and gets a checkpoint."""
 
 # A step has a second result. `older` holds the one of the earlier quorum.
 
@@ -164,15 +169,18 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
     return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
 
 
-def silent_until_time_limit(judge, holder, lost_steps):
-    """The holder was frozen or cut off when its job had to leave, and Slurm has ended that job."""
-    return holder.processes[0].job.state == "TIMEOUT" and _has_silencing_fault(judge, holder)
-
-
-def lost_without_no_kill(judge, holder, lost_steps):
-    """The head has died with a node of the holder's job, which lacks --no-kill, so that Slurm has ended all of it."""
+def no_time_after_fault(judge, holder, lost_steps):
+    """The holder's job has had to end before the run could recover from the loss of its head, or from a silent node."""
     job = holder.processes[0].job
-    return job.state == "NODE_FAIL" and not job.survives_nodes and judge.has_killed(job.script)
+    leaves = judge.cluster.events(Kind.JOB_LEAVING, job_id=job.task or job.id)
+    due = [leave.t - UNIX_TIME + leave.data["within"] for leave in leaves if leave.t - UNIX_TIME >= job.started]
+    deadline = min([*due, job.ended_at or math.inf])
+    faults = (fault for fault in judge.faults if fault.kind in LARGE_FAULTS and fault.at - UNIX_TIME < holder.ended_at)
+    return holder.ended_at >= deadline and any(deadline < _end_of(fault) + RECOVERY for fault in faults)
+
+
+def _end_of(fault):
+    return fault.at - UNIX_TIME + (0.0 if fault.kind.startswith("kill") else fault.seconds)
 
 
 DROPPED_STATE = (
@@ -185,8 +193,7 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
     peer_lost_as_it_left,
-    silent_until_time_limit,
-    lost_without_no_kill,
+    no_time_after_fault,
 )
 
 # A complete final model is replaced by another.

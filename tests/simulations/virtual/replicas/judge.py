@@ -62,6 +62,7 @@ class Judge:
 
     @contextlib.contextmanager
     def injecting(self, fault):
+        fault.at = self.cluster.now
         self.faults.append(fault)
         yield
 

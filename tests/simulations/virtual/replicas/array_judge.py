@@ -79,7 +79,8 @@ class ArrayJudge(JobJudge):
         """Faults that keep a job from training, or that fail the run, must not requeue it without end."""
         said = (line for line in self._cluster.kernel.history if f"{job.script}: " in line)
         has_failed_run = job.script is not None and job.script.code == EXIT_FAILED
-        return bool(self._judge.faults) and (has_failed_run or any(map(GIVING_UP.search, said)))
+        has_cause = bool(self._judge.faults) or exemptions.own_model_undeclared(self._judge)
+        return has_cause and (has_failed_run or any(map(GIVING_UP.search, said)))
 
     def _check_lost_tasks(self):
         """Until the run has ended, only the user, a kill, repeated faults or no route to Slurm end a task for good."""
@@ -136,7 +137,8 @@ class ArrayJudge(JobJudge):
         steps = [state.step for state in self._judge.committed_at]
         if len(set(steps)) < len(steps) and "trained_after_stop" not in self._judge.exempted:
             self._judge.require_exemption(f"steps were repeated: {steps}", exemptions.REPEATED_STEPS)
-        self._check_votes()
+        if self._training.script.default_timeouts:  # the search's short ones do not outlast a move of the head
+            self._check_votes()
 
     def _check_no_failure(self):
         """A replica that has yet to heal restarts if its last donor leaves, to load the checkpoint. That is free."""

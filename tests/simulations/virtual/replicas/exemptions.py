@@ -9,7 +9,7 @@ from slurm_ft.train.replicas import fencing
 from tests.simulations.virtual.kernel import UNIX_TIME
 
 NODE_FAULTS = ("cut", "freeze node", "kill node")
-LARGE_FAULTS = (*NODE_FAULTS, "kill job", "kill join", "kill controller")
+LARGE_FAULTS = (*NODE_FAULTS, "kill job", "kill join", "kill controller", "link-silent", "all-links-silent")
 RECOVERY = 40.0
 """Seconds in which the guard of a job replaces a head, gives the lost replicas up and gets a checkpoint."""
 
@@ -170,7 +170,7 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
 
 
 def no_time_after_fault(judge, holder, lost_steps):
-    """The holder's job has had to end before the run could recover from the loss of its head, or from a silent node."""
+    """The holder's job has had to end before the run could recover from the loss of its head, or from a silence."""
     job = holder.processes[0].job
     leaves = judge.cluster.events(Kind.JOB_LEAVING, job_id=job.task or job.id)
     due = [leave.t - UNIX_TIME + leave.data["within"] for leave in leaves if leave.t - UNIX_TIME >= job.started]

@@ -185,7 +185,7 @@ class Controller:
         self.jit = JitTracker(supervisor, self.agents, self.training, uses_keepers=lambda: self.write_behind.is_needed)
         self.standbys = Standbys(paths, spec, launcher, self.agents.send, spawn)
         terms = TermsOffers(spec, supervisor, self.agents, lambda: self.training.progress, spawn)
-        self.jobs = JoinedJobs(spec.policy, session, supervisor, self.agents, spawn, terms)
+        self.jobs = JoinedJobs(spec.policy, session, supervisor, self.agents, spawn, terms, self._clock)
         self.steps = Steps(
             paths,
             launcher,

@@ -125,6 +125,7 @@ class JoinedJobs:
     agents: AgentRegistry
     spawn: Spawn
     terms: TermsOffers
+    clock: Callable[[], float]
     _contacts: dict[str, _Contact] = field(default_factory=dict)  # by `JoinedJob.id`
     _refusals: dict[str, Refusal] = field(default_factory=dict)
 
@@ -236,7 +237,7 @@ class JoinedJobs:
     def leave(self, job: JoinedJob, cause: LeaveCause, why: str, within: float, is_signaled: bool = False) -> None:
         """Makes a job leave. Once it is leaving, only Slurm's SIGTERM or an earlier deadline changes that."""
         departure = self.supervisor.state.jobs[job.id].departure
-        is_sooner = departure is not None and time.time() + max(0.0, within) < departure.due - DEADLINE_TOLERANCE
+        is_sooner = departure is not None and self.clock() + max(0.0, within) < departure.due - DEADLINE_TOLERANCE
         if departure is None or is_sooner or (is_signaled and not departure.is_signaled):
             self.supervisor.perform(BeginLeave(job.id, cause, why, round(max(0.0, within), 1), is_signaled))
 

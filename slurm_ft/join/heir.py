@@ -14,6 +14,7 @@ import time
 
 from slurm_ft.agent.failover import MAX_STAGGER
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.head.exclusion import last_state
 from slurm_ft.head.head import HeadLocation, print_status
 from slurm_ft.join import guard, shared, task_end
 from slurm_ft.join.probe_task import controller_error
@@ -56,7 +57,7 @@ def _wait_for_loss(paths: RunPaths, job_id: str, script_host: str, election_seco
         time.sleep(POLL_INTERVAL)
         claim = leases.newest_if_readable(paths.lease)
         is_stale = watch.unchanged(time.monotonic(), claim) > election_seconds
-        if is_stale and claim is not None and claim.ended is None and _is_controller_gone(paths):
+        if is_stale and claim is not None and claim.ended is None and _has_lost_controller(paths):
             return
         if time.monotonic() - asked_at >= guard.POLL_INTERVAL:
             if guard.has_lost_node(job_id, script_host):
@@ -64,10 +65,10 @@ def _wait_for_loss(paths: RunPaths, job_id: str, script_host: str, election_seco
             asked_at = time.monotonic()
 
 
-def _is_controller_gone(paths: RunPaths) -> bool:
-    """One that waits for the file system cannot renew the lease, but its node still accepts connections."""
+def _has_lost_controller(paths: RunPaths) -> bool:
+    """Nobody renews the lease either while the controller waits for the file system, or the head cleans up."""
     with contextlib.suppress(OSError):
-        return bool(controller_error(linked_files.read(paths.endpoint)))
+        return bool(controller_error(linked_files.read(paths.endpoint))) and last_state(paths).ended is None
     return False
 
 

@@ -135,7 +135,8 @@ class ArrayJudge(JobJudge):
                 self._check_no_failure()
                 self._check_stop()
         steps = [state.step for state in self._judge.committed_at]
-        if len(set(steps)) < len(steps) and "trained_after_stop" not in self._judge.exempted:
+        is_explained = not self._judge.exempted.isdisjoint({"trained_after_stop", "own_writer_repeats"})
+        if len(set(steps)) < len(steps) and not is_explained:
             self._judge.require_exemption(f"steps were repeated: {steps}", exemptions.REPEATED_STEPS)
         if self._training.script.default_timeouts:  # the search's short ones do not outlast a move of the head
             self._check_votes()

@@ -55,8 +55,8 @@ def examine(paths: RunPaths, host: str, entries: Sequence[str]) -> NodeReport:
         errors = pool.map(_listener_error, entries)
         report: NodeReport = {"host": host, "traits": node_traits(replica)}
         report["errors"] = {entry: error for entry, error in zip(entries, errors, strict=True) if error}
-    if error := controller_probe.result():
-        report["controller_error"] = error
+    if why := controller_probe.result():
+        report["controller_error"] = why
     elif subnet := _fast_subnet({**os.environ, **replica.environment}, address_towards(endpoint)):
         report["fast_subnet"] = subnet
     return report

@@ -119,6 +119,8 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
         return None
     if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
         return PEERS_FINISHED
+    if len(replica.done_ranks) == replica.ranks:  # they have exited after their job's SIGTERM, which is no finish
+        return PEERS_FINISHED
 
     if holders.final_model_for(replica, state):
         limit = max(policy.outage_timeout, policy.finish_grace)

@@ -18,7 +18,7 @@ from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.kernel import UNIX_TIME
 from tests.simulations.virtual.replicas.arrays import ENDING
 from tests.simulations.virtual.replicas.jobs import Moment, Visit
-from tests.simulations.virtual.replicas.search import Plan, play
+from tests.simulations.virtual.replicas.search import Plan, comparing_weights, plan_of, play
 from tests.simulations.virtual.replicas.training import Script, replicating
 
 SECOND = Visit(arrives=Moment("resumes"))
@@ -177,6 +177,14 @@ def test_the_last_copy_on_a_dead_node_is_awaited_only_until_slurm_ends_its_job()
 def test_another_job_exits_with_0_if_that_of_the_head_is_cancelled_at_the_end():
     first = Visit(ending="cancel", ends=Moment("has written the final model"))
     assert states(run(first, SECOND)) == ["CANCELLED", "COMPLETED"]
+
+
+def test_a_signaled_replica_that_has_exited_during_a_failover_does_not_delay_the_end():
+    """The new controller learns of its exit and of a peer's finish together."""
+    seed = 2003634
+    cluster = play(seed, comparing_weights(plan_of(seed))).cluster
+    (exited,) = cluster.all_events(Kind.RANK_DONE, 5, attempt=1)
+    assert cluster.all_events(Kind.STEP_ENDING, 5)[0].t < exited.t + 1
 
 
 def test_a_stop_ends_all_jobs():

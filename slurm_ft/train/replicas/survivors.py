@@ -28,7 +28,7 @@ from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group, rendezvous_port
 from slurm_ft.train.patches.versions import imported_versions
-from slurm_ft.train.runtime import managers, progress, shared_runs
+from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.communication.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.runtime.monitors import protection
 
@@ -342,6 +342,8 @@ def install(module: Any, timeouts: Mapping[str, float], report: Send) -> None:
 
 def _watch(manager: Any, report: Send, min_quorum: timedelta) -> None:
     """Starts to track a new Manager's quorums and connections, and reports the Manager to the agent."""
+    from slurm_ft.train.runtime import shared_runs  # the hooks must load in an old Python
+
     global _is_member
     view = ManagerView(manager)
     # slurm-ft's Manager checks its global batch in each vote.

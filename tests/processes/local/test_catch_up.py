@@ -1,5 +1,6 @@
 """A restarted replica compiles and fetches its state while the others train."""
 
+import itertools
 import json
 from pathlib import Path
 
@@ -24,7 +25,11 @@ def rows(run, **wanted):
 
 
 def copied_bytes(run, replica):
-    return sum(row["bytes"] for row in rows(run, kind="copy", replica=replica, rank=0))
+    """Counts from the kill on. The replica that starts later is healed before that."""
+    last_commit = rows(run, kind="commit", replica=1, attempt=1)[-1]
+    since_kill = itertools.dropwhile(last_commit.__ne__, rows(run))
+    copies = (row for row in since_kill if row["kind"] == "copy")
+    return sum(row["bytes"] for row in copies if (row["replica"], row["rank"]) == (replica, 0))
 
 
 def start_and_kill(run, mode, replicas, ranks):

@@ -247,7 +247,8 @@ def _expects_checkpoint(state: RunState, save: saves.PendingSave) -> bool:
 
 def _is_worth_waiting_for(pending: set[int], state: RunState, save: saves.PendingSave, policy: Policy) -> bool:
     """Returns whether the replicas that have not answered a checkpoint request may still add something to it."""
-    if not state.uses_torchft:
+    needs_quorum = state.uses_torchft or bool(state.array)  # a shared run does even before its first
+    if not needs_quorum:
         return True
     if pending <= holders.outdated_for_good(state):
         return False

@@ -5,7 +5,7 @@ new head on its own node (agent/failover.py, submit/takeover.py). A head that wa
 finds itself deposed, and terminates its children without touching the job steps.
 
 The head of a shared run (join/seat.py) is not concerned by its job's signals and time limit. Its children outlast
-Slurm's SIGTERM, and are killed when it ends.
+Slurm's SIGTERM, and end with it.
 """
 
 from __future__ import annotations
@@ -89,13 +89,15 @@ class Head:
         self._lease = lease
         self._alarm = TimeLimitAlarm(paths, spec.policy, warn_in, slack)
         self._warning_signal = warning_signal
-        self._end_signal = signal.SIGKILL if spec.policy.is_shared else signal.SIGTERM
+        controller_end = signal.SIGKILL if spec.policy.is_shared else signal.SIGTERM
         self._controller = ControllerChild(
-            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log, self._end_signal
+            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log, controller_end
         )
         self._renewer = Renewer.HEAD
+        # A kill could come between the answers of one quorum, whose members would then wait for each other.
+        self._lighthouse_end = signal.SIGINT if spec.policy.is_shared else signal.SIGTERM
         self._lighthouse = Child(
-            lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log, self._end_signal
+            lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log, self._lighthouse_end
         )
         self._with_lighthouse = lighthouse.extension_path() is not None
         self._lighthouse_address = ""
@@ -174,7 +176,7 @@ class Head:
             with contextlib.suppress(OSError):
                 deposed = await asyncio.to_thread(self._maintain_lease)
             await asyncio.sleep(DEPOSED_GRACE if deposed else RENEW)
-        self._lighthouse.signal(self._end_signal)
+        self._lighthouse.signal(self._lighthouse_end)
         self._controller.signal(signal.SIGKILL)
 
     def _maintain_lease(self) -> bool:

@@ -106,15 +106,19 @@ class Seat:
             if current is None or self.is_held or self.is_over.is_set():
                 continue
             is_offered = current.is_resigned and unchanged >= (LEAVER_DELAY if is_leaving() else 0.0)
-            if not is_offered and not is_lost:
-                continue
-            try:
-                lease = await asyncio.to_thread(claimant.claim_after, current, 0.0 if is_offered else silence())
-            except OSError:  # the ranks keep their state until the run folder is back
-                continue
-            if lease is not None:
-                print_status(f"the head moves from job {current.job_id} to this one")
-                self.take(lease)
+            if is_offered or is_lost:
+                await self.succeed(current, silence())
+
+    async def succeed(self, current: Claim, silence: float) -> None:
+        """Takes the head, unless another job is first. `silence` counts only if the last head has not resigned."""
+        outage = 0.0 if current.is_resigned else silence
+        try:
+            lease = await asyncio.to_thread(self._claimant.claim_after, current, outage)
+        except OSError:  # the ranks keep their state until the run folder is back
+            return
+        if lease is not None:
+            print_status(f"the head moves from job {current.job_id} to this one")
+            self.take(lease)
 
     async def _run_head(self, lease: Lease, is_new_session: bool) -> None:
         """An error ends a session that has just begun. In a running one, the head may work in another job."""

@@ -167,11 +167,11 @@ async def _stay(claimant: Claimant, turn: _Turn, since: float) -> tuple[Outcome,
         with contextlib.ExitStack() as stack:
             if candidate.own.holds_cores:
                 stack.callback(release_holder, candidate.own.allocation)
+            stack.enter_context(guarding(candidate.own, ("-m", HEIR, str(paths.root), candidate.own.id)))
             while not await asyncio.to_thread(lookup.exists, paths.endpoint):  # the run's first controller is starting
                 if not seat.is_held:
                     return Outcome("the run has no controller", may_rejoin=seat.failure is None), seat.ended
                 await asyncio.sleep(stay.POLL_INTERVAL)
-            stack.enter_context(guarding(candidate.own, ("-m", HEIR, str(paths.root), candidate.own.id)))
             stack.enter_context(copying_events(paths, candidate.own.id, _unless_head(seat)))
             return await serve(candidate, seat)
     finally:

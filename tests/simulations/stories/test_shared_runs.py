@@ -138,6 +138,29 @@ def test_the_only_job_saves_and_is_requeued_after_the_node_of_its_script_is_lost
     assert states(training)[0] == "REQUEUED"
     assert training.cluster.heads()[1] == "node1"
     assert saved_steps(training.cluster)[0] >= 4
+    assert training.cluster.all_events(Kind.HEAD_STARTED)[1].t - training.judge.faults[0].at < 27
+
+
+def test_a_stop_before_the_first_quorum_does_not_wait_for_a_replica_that_can_get_none():
+    loss = Strike("kill node", "resumes", host="head")
+    only = Visit(nodes=2, survives_nodes=True)
+    training = run(only, WAITING._replace(nodes=2), strikes=[loss], replicas_per_job=2, min_replicas=2, steps=3)
+    assert training.queue.started[0].ended_at < 60
+
+
+def test_the_guard_soon_takes_a_head_that_was_offered_to_its_dead_script():
+    first = Visit(nodes=2, ending="cancel", ends=Moment("begins step 12"))
+    loss = Strike("kill node", BOTH_TRAIN, host="node2")
+    second = SECOND._replace(nodes=2, survives_nodes=True)
+    cluster = run(first, second, strikes=[loss], replicas_per_job=2, steps=30).cluster
+    assert cluster.heads()[:2] == ["node0", "node3"]
+    assert cluster.all_events(Kind.HEAD_STARTED)[1].t - cluster.all_events(Kind.JOB_LEFT)[0].t < 13
+
+
+def test_a_head_that_moves_lets_its_lighthouse_finish_its_answers():
+    cluster = run(Visit(ending="leave", ends=Moment(BOTH_TRAIN)), SECOND).cluster
+    lighthouses = [each for each in cluster.kernel.processes.values() if each.role == "lighthouse"]
+    assert {each.code for each in lighthouses if each.host == "node0"} == {-signal.SIGINT}
 
 
 def test_the_guard_does_not_replace_a_head_that_only_cannot_renew_its_lease():

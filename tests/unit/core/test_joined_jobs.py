@@ -1,11 +1,13 @@
 """The decisions about joined jobs, on a scripted cluster."""
 
+from dataclasses import replace
+
 import pytest
 
 from slurm_ft.core import job_decisions
 from slurm_ft.core.actions import BeginLeave
 from slurm_ft.core.events import Kind
-from slurm_ft.core.job_state import LeaveCause
+from slurm_ft.core.job_state import Departure, LeaveCause
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
@@ -128,6 +130,30 @@ def test_the_only_holder_saves_and_trains_on_until_a_peer_has_healed():
     world.commit(0, 6)
     assert job_decisions.should_pause(world.now, world.replica(1), world.supervisor.state)
     assert len([event for event in world.recorded if event.kind is Kind.SAVE_REQUESTED]) == 1
+
+
+@pytest.mark.parametrize("is_signaled", [True, False])
+def test_the_only_holder_may_save_until_the_sigkill_that_follows_a_sigterm(is_signaled):
+    world = with_joined_replica()
+    world.fail(0)
+    leave(world, "a", within=20.0, is_signaled=is_signaled)
+    world.take(Kind.SAVE_EXTENDED, id=world.supervisor.state.save.id, within=60.0)
+    world.wait(22.0)
+    assert (world.replica(1).state is State.TRAINING) == is_signaled
+
+
+def test_a_starting_replica_waits_for_its_first_commit_beside_a_donor_that_leaves_too():
+    world = with_joined_replica(3)
+    lose_node(world, 1)
+    arrive(world, "b", "b0")
+    world.join(1)
+    lose_node(world, 0)
+    state = world.supervisor.state
+    departure = Departure(LeaveCause.TIME_LIMIT, "its time is up", due=world.now + 100.0)
+    state = replace(state, jobs={name: replace(each, departure=departure) for name, each in state.jobs.items()})
+    action, why = job_decisions.leave(world.now, state.replicas[1], departure, state, Policy())
+    assert action is None
+    assert why.endswith("waiting for its first commit")
 
 
 def test_a_paused_replica_trains_on_if_no_peer_has_its_last_commit():

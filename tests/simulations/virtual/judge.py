@@ -62,6 +62,7 @@ class Fault:
     host: str = ""
     rank: str = ""
     isolates_head: bool = False
+    strikes_head: bool = False  # in any way
     at: float = 0.0  # on the clock of the event log
     statement: Event | None = None
     is_active: bool = False

@@ -332,7 +332,9 @@ class Slurm:
             client.write(f"{DEPENDENT_JOB}|{self.dependency}")
         elif f"--Format={rows.QUEUE_FORMAT}" in arguments:
             for task in self.tasks:
-                client.write(f"{task.id}|{task.task}|{self._shown_state(task)}|{_shown_restarts(task)}|N/A|None|")
+                is_completing = task.state != "RUNNING" and bool(self.processes_of(task))
+                state = "COMPLETING" if is_completing else self._shown_state(task)
+                client.write(f"{task.id}|{task.task}|{state}|{_shown_restarts(task)}|N/A|None|")
         elif "--format=%L|%k" in arguments:
             client.write("UNLIMITED|(null)")
         elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:

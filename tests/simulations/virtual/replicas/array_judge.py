@@ -1,6 +1,7 @@
 """Checks a run that the tasks of a job array share. The rules of judge.py apply besides."""
 
 import re
+from types import SimpleNamespace
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import FREE
@@ -76,10 +77,11 @@ class ArrayJudge(JobJudge):
         return is_wanted or was_killed or was_cut_off or self._has_given_up(job)
 
     def _has_given_up(self, job):
-        """Faults that keep a job from training, or that fail the run, must not requeue it without end."""
+        """Faults or time limits that keep a job from training must not requeue it without end."""
         said = (line for line in self._cluster.kernel.history if f"{job.script}: " in line)
         has_failed_run = job.script is not None and job.script.code == EXIT_FAILED
-        has_cause = bool(self._judge.faults) or exemptions.own_model_undeclared(self._judge)
+        has_had_no_time = list(self._training.queue.endings.values()).count("warning") >= 2
+        has_cause = bool(self._judge.faults) or has_had_no_time or exemptions.own_model_undeclared(self._judge)
         return has_cause and (has_failed_run or any(map(GIVING_UP.search, said)))
 
     def _check_lost_tasks(self):
@@ -146,12 +148,18 @@ class ArrayJudge(JobJudge):
         state = self._cluster.state()
         for event in self._cluster.events(Kind.RANK_FAILED):
             commits = self._cluster.events(Kind.COMMIT, event.replica, attempt=event.data["attempt"], committed=True)
-            assert not commits, f"replica {event.replica} has failed: {event.data['what']}"
+            was_stopped = 0 < self._left_at(event) <= event.t - UNIX_TIME
+            assert not commits or was_stopped, f"replica {event.replica} has failed: {event.data['what']}"
         for replica in state.replicas:
             assert all(level == FREE for _, level in replica.restarts), (
                 f"replica {replica.id} has used its restart budget: {replica.failure}"
             )
         assert not state.bad_hosts, f"the run blames {state.bad_hosts}"
+
+    def _left_at(self, failure):
+        """A rank may notice its sibling's SIGTERM before its own."""
+        attempt = SimpleNamespace(replica=failure.replica, number=failure.data["attempt"])
+        return exemptions.left_with_job_at(self._judge, attempt)
 
     def _check_stop(self):
         """Jobs that leave together write one checkpoint."""

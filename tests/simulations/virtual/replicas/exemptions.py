@@ -9,9 +9,9 @@ from slurm_ft.train.replicas import fencing
 from tests.simulations.virtual.kernel import UNIX_TIME
 
 NODE_FAULTS = ("cut", "freeze node", "kill node")
-LARGE_FAULTS = (*NODE_FAULTS, "kill job", "kill join", "kill controller", "link-silent", "all-links-silent")
-RECOVERY = 40.0
-"""Seconds in which the guard of a job replaces a head, gives the lost replicas up and gets a checkpoint."""
+SILENCING_FAULTS = ("cut", "freeze node", "freeze rank")
+RECOVERY = 60.0
+"""Seconds before the end of the only job with the state in which, as the manual says, a fault may cost its save."""
 
 # A step has a second result. `older` holds the one of the earlier quorum.
 
@@ -88,7 +88,12 @@ def finished_after_sigterm(judge, older, newer):
 def job_is_over(judge, older, newer):
     """Slurm has ended the holder's job, and cannot kill its ranks while their node is frozen or cut off."""
     job = older.processes[0].job
-    return job.ended_at is not None and _has_silencing_fault(judge, older) and failure_of(judge, older) is not None
+    is_over = job.ended_at is not None and _is_joined(judge, job)
+    return is_over and _has_silencing_fault(judge, older) and failure_of(judge, older) is not None
+
+
+def _is_joined(judge, job):
+    return job in judge.training.queue.started
 
 
 SECOND_RESULT = (
@@ -169,18 +174,36 @@ def peer_lost_as_it_left(judge, holder, lost_steps):
     return bool(left_at) and any(failure is None or failure.t - UNIX_TIME >= left_at for failure in failures)
 
 
-def no_time_after_fault(judge, holder, lost_steps):
-    """The holder's job has had to end before the run could recover from the loss of its head, or from a silence."""
+def head_lost_before_deadline(judge, holder, lost_steps):
+    """The head, or the script that would have taken it, was lost too shortly before the holder's job had to end."""
+    script = holder.processes[0].job.script
+    scripts_loss = "kill node", script and script.host
+    faults = [fault for fault in judge.faults if fault.strikes_head or (fault.kind, fault.host) == scripts_loss]
+    return _overlaps_deadline(judge, holder, faults)
+
+
+def isolated_at_deadline(judge, holder, lost_steps):
+    """The holder's job has had to end while the holder was frozen, cut off or without a link, or right after that."""
+    isolating = (fault for fault in judge.faults if fault.kind in SILENCING_FAULTS or "link" in fault.kind)
+    own = [fault for fault in isolating if fault.host in holder.hosts or fault.kind.startswith("all")]
+    return _overlaps_deadline(judge, holder, own)
+
+
+def _overlaps_deadline(judge, holder, faults):
+    """Returns whether the holder has lived until its joined job had to end, too soon after one of the faults."""
     job = holder.processes[0].job
     leaves = judge.cluster.events(Kind.JOB_LEAVING, job_id=job.task or job.id)
     due = [leave.t - UNIX_TIME + leave.data["within"] for leave in leaves if leave.t - UNIX_TIME >= job.started]
     deadline = min([*due, job.ended_at or math.inf])
-    faults = (fault for fault in judge.faults if fault.kind in LARGE_FAULTS and fault.at - UNIX_TIME < holder.ended_at)
-    return holder.ended_at >= deadline and any(deadline < _end_of(fault) + RECOVERY for fault in faults)
+    if not _is_joined(judge, job) or holder.ended_at < deadline:
+        return False
+    longest = judge.cluster.spec.policy.outage_timeout  # after which the run must have stopped by itself
+    earlier = (fault for fault in faults if fault.at - UNIX_TIME < holder.ended_at)
+    return any(deadline < _end_of(fault, longest) + RECOVERY for fault in earlier)
 
 
-def _end_of(fault):
-    return fault.at - UNIX_TIME + (0.0 if fault.kind.startswith("kill") else fault.seconds)
+def _end_of(fault, longest):
+    return fault.at - UNIX_TIME + (0.0 if fault.kind.startswith("kill") else min(fault.seconds, longest))
 
 
 DROPPED_STATE = (
@@ -193,7 +216,8 @@ DROPPED_STATE = (
     cut_off_by_stop,
     committed_as_link_failed,
     peer_lost_as_it_left,
-    no_time_after_fault,
+    head_lost_before_deadline,
+    isolated_at_deadline,
 )
 
 # A complete final model is replaced by another.
@@ -223,6 +247,22 @@ REPLACED_MODEL = model_unreported, own_model_undeclared
 # A run without faults trains a step twice, although it has dropped no state.
 
 REPEATED_STEPS = (own_model_undeclared,)
+
+# A vote fails in a run without faults, in an attempt that has committed before. The step is repeated with its data.
+
+
+def head_moved(judge, attempt, failed_votes):
+    """A new head cannot confirm a quorum of the last one's Lighthouse. That costs at most one vote per move."""
+    starts = (event.t - UNIX_TIME for event in judge.cluster.all_events(Kind.HEAD_STARTED))
+    return failed_votes <= sum(attempt.started_at < at < attempt.ended_at for at in starts)
+
+
+def peers_stopped_first(judge, attempt, failed_votes):
+    """Its last vote has failed between the SIGTERM of its peers and its own."""
+    return failed_votes == 1 and not attempt.witnesses[0].votes[-1] and judge.was_stopped(attempt)
+
+
+FAILED_VOTES = head_moved, peers_stopped_first
 
 # The run fails, although it has enough nodes and its writes succeed.
 
@@ -274,7 +314,7 @@ def _has_failed_by_fault(judge, attempt):
 
 
 def _has_silencing_fault(judge, attempt):
-    silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
+    silencing = (fault for fault in judge.faults if fault.kind in SILENCING_FAULTS)
     return any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
 
 

@@ -4,6 +4,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from tests.simulations.virtual.invariants import MAX_IDLE
 from tests.simulations.virtual.kernel import UNIX_TIME
+from tests.simulations.virtual.replicas.exemptions import FAILED_VOTES
 
 LOCAL_KILLS = {"kill rank", "kill peers", "kill node", "kill job", "kill join", "kill controller"}
 """The faults that give no reason to restart a replica which they have not hit."""
@@ -73,4 +74,5 @@ class JobJudge:
         for attempt in self._judge.attempts.values():
             votes = attempt.witnesses[0].votes
             since_first_commit = votes[votes.index(True) :] if True in votes else []
-            assert all(since_first_commit), f"{attempt} has had a failed vote"
+            if failed := since_first_commit.count(False):
+                self._judge.require_exemption(f"{attempt} has had a failed vote", FAILED_VOTES, attempt, failed)

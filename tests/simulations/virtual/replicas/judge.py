@@ -67,7 +67,9 @@ class Judge:
         yield
 
     def struck(self, kind, host, victims):
-        self.faults[-1].host = host
+        fault = self.faults[-1]
+        fault.host = host
+        fault.strikes_head |= fault.isolates_head or any(map(self._runs_head, victims))
         if kind.startswith("kill"):
             self._killed.update(victims)
         if kind == "kill node":
@@ -75,6 +77,10 @@ class Judge:
                 if attempt.has_finished and self._has_unreported_exit(attempt, host):
                     attempt.has_finished = False
                     attempt.was_killed = True
+
+    def _runs_head(self, process):
+        has_controller = bool(self._kernel.living("controller", host=process.host))
+        return has_controller and process.role in ("controller", "join", "heir")
 
     def has_killed(self, process):
         return process in self._killed
@@ -161,12 +167,12 @@ class Judge:
             return
         for attempt in self.attempts.values():
             has_trained = bool(attempt.committed_at)  # the peers may finish during a joiner's transfer
-            has_crashed = any(process.code == 1 for process in attempt.processes) and not self._was_stopped(attempt)
+            has_crashed = any(process.code == 1 for process in attempt.processes) and not self.was_stopped(attempt)
             was_struck = self.was_struck(attempt) or exemptions.has_hung(self, attempt)
             is_planned = self.training.script.export_fails and attempt.replica == 0
             assert not (has_trained and has_crashed) or was_struck or is_planned, f"{attempt} crashes without a fault"
 
-    def _was_stopped(self, attempt):
+    def was_stopped(self, attempt):
         """Returns whether it was stopped in order. A rank may notice its sibling's SIGTERM before its own."""
         reasons = ("peers_finished", "leave", "nodes_lost")
         stops = self.cluster.all_events(Kind.STEP_ENDING, attempt.replica)

@@ -34,6 +34,7 @@ Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
 """Approximate number of heartbeats between two reports of weight checksums."""
 MAX_PHASE_LENGTH = 100
+MAX_LOSSES = 2000
 
 Batch = Callable[[Commits, int, int], None]
 """Queues commits for a batched report, given the attempt and its number of votes so far."""
@@ -64,6 +65,8 @@ class ReportAggregator:
         self._phase: str | None = None  # of the whole node
         self._quorum_id: int | None = None  # the latest, for the heartbeat; a batch names it only after its first vote
         self._warned: set[str] = set()
+        self._loss_rank: int | None = None
+        self._losses: dict[int, float] = {}  # since the last heartbeat, by step
         self._checksums: dict[tuple[int, int], dict[int, Packet]] = {}
         """Unsent weight checksums, by (quorum ID, sync step) and then by rank."""
 
@@ -162,6 +165,16 @@ class ReportAggregator:
         if isinstance(step, int):
             state.on_step(step, time.monotonic() - origin["age"])
         state.on_metrics(packet.get("loss"), packet.get("tokens"))
+        loss_step = packet.get("update") or state.step
+        if state.is_models_loss(packet.get("loss")) and loss_step is not None:
+            self._collect_loss(origin["rank"], loss_step, packet["loss"])
+
+    def _collect_loss(self, rank: int, step: int, loss: float) -> None:
+        """Keeps each step's loss of the first rank that has one, for core/loss_watch.py."""
+        if self._loss_rank is None or rank < self._loss_rank:
+            self._loss_rank = rank
+        if rank == self._loss_rank and len(self._losses) < MAX_LOSSES:
+            self._losses[step] = loss
 
     def _on_announcement(self, phase: str, packet: Packet, origin: RankOrigin) -> None:
         """Passes the report on, even if the node's phase would hide it."""
@@ -267,7 +280,7 @@ class ReportAggregator:
     # What the agent sends at intervals
 
     def heartbeat_fields(self) -> RankActivity:
-        """Returns the summary of rank activity for the next heartbeat, and clears the timing samples."""
+        """Returns the summary of rank activity for the next heartbeat, and clears its timings and losses."""
         ranks = self._ranks.values()
         asking = self.activity.asking(time.monotonic())
         activity: RankActivity = {
@@ -279,6 +292,9 @@ class ReportAggregator:
         }
         if self.batching and self._quorum_id is not None:
             activity["quorum_id"] = self._quorum_id
+        if self._losses:
+            activity["losses"] = list(self._losses.items())
+            self._losses = {}
         return activity
 
     def _usual_report_seconds(self) -> float:

@@ -81,13 +81,16 @@ class RankState:
 
     def on_metrics(self, loss: object, tokens: object) -> None:
         """Stores the values that are numbers. They are sent only together with a step."""
-        if isinstance(loss, int | float) and self._has_current_weights():
-            self.loss = loss
+        if self.is_models_loss(loss):
+            self.loss = cast(float, loss)
             self.loss_step = self.step
             self.reported = self.step is None
         if isinstance(tokens, int | float):
             self.tokens = cast(int, tokens)  # a float is passed on as it is
             self.reported = self.step is None
+
+    def is_models_loss(self, loss: object) -> bool:
+        return isinstance(loss, int | float) and self._has_current_weights()
 
     def _has_current_weights(self) -> bool:
         """Returns whether the current step's loss comes from the weights of the run's model."""

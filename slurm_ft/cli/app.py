@@ -34,6 +34,7 @@ COMMANDS = {
     "report": "Report incidents, recovery times and goodput.",
     "metrics": "Export a run's metrics to Prometheus.",
     "save": "Save a checkpoint now.",
+    "rollback": "Take a training back to an earlier checkpoint, and skip data.",
     "export": "Convert a checkpoint of titan to a model for transformers.",
     "replace": "Move a node's ranks to a spare node.",
     "join": "Give this job's nodes to a running training.",

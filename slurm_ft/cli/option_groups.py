@@ -60,6 +60,7 @@ GROUPS = {
         "--slow-after",
         "--replace-slow",
         "--on-divergence",
+        "--max-rollbacks",
         "--health-check",
         "--outage-timeout",
         "--reconnect-timeout",

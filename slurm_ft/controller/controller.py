@@ -33,6 +33,7 @@ from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.detect.drains import watch_drains
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import HostProber, LivenessMonitor
+from slurm_ft.controller.detect.losses import LossMonitor
 from slurm_ft.controller.detect.network_test import NetworkTests
 from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.effects import ClusterEffects
@@ -50,6 +51,7 @@ from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter, Recorder
 from slurm_ft.controller.requests import poll_requests
+from slurm_ft.controller.rollbacks import Rollbacks
 from slurm_ft.controller.save_requests import SaveRequests
 from slurm_ft.controller.services.deputy import Deputy
 from slurm_ft.controller.services.job_comment import JobComment
@@ -171,6 +173,7 @@ class Controller:
             lambda: self.failures.divergence.equal_at,
         )
         self.layout = LayoutCheck(spec, supervisor)
+        self.losses = LossMonitor(supervisor, self.checkpoints.catalog.index)
 
     def _create_launchers(self, session: str, copy: str) -> None:
         """Creates the parts that launch processes and carry out the decisions."""
@@ -266,6 +269,20 @@ class Controller:
         self.moves = MoveCoordinator(spec.policy, supervisor, self.agents, self.checkpoints.catalog, self._clock)
         self.survivors = SurvivorNotifier(supervisor, self.agents, self.training, spawn)
         self.protection = ProtectionTracker(spec, supervisor, self.agents, self.checkpoints, self.keepers.copies)
+        self.rollbacks = Rollbacks(
+            paths=self.paths,
+            max_rollbacks=spec.policy.max_rollbacks,
+            supervisor=supervisor,
+            catalog=self.checkpoints.catalog,
+            losses=self.losses,
+            stopper=self.stopper,
+            files=self.files,
+            clock=self._clock,
+            reached=lambda: self.startup.step_reached(),
+            is_logged=self._flush_events,
+        )
+        supervisor.why_hold_ranks = self.rollbacks.hold_reason
+        self.checkpoints.spare += [self.losses.way_back, self.rollbacks.target]
         self._replenisher = None
         if spec.policy.replenish:
             state = supervisor.get_state
@@ -311,6 +328,7 @@ class Controller:
             moves=self.moves,
             layout=self.layout,
             protection=self.protection,
+            losses=self.losses,
         )
         self.startup = SessionStartup(
             paths=self.paths,
@@ -344,6 +362,7 @@ class Controller:
             recorder=self.recorder,
             training=self.training,
             divergence=self.failures.divergence,
+            losses=self.losses,
             comment=self._comment,
         )
         self.recorder.observers += [
@@ -352,6 +371,8 @@ class Controller:
             self.training.observe,
             self.preemption.observe,
             self.failures.votes.observe,
+            self.failures.divergence.observe,
+            self.losses.observe,
             lambda event: self.notifier.observe(event, self.supervisor.state, self.recorder.job_id),
         ]
 
@@ -380,6 +401,7 @@ class Controller:
             self.checkpoints.catalog.publish,
             self.checkpoints.catalog.prune,
             partial(self.save_budget.exchange, paths, files),
+            self.rollbacks.run,
             self.write_behind.run,
             self._last_write.run,
         ]
@@ -392,6 +414,7 @@ class Controller:
         await self.startup.run(hosts, job_id, host, self.server.endpoint)
         if self.supervisor.state.save:  # of the previous controller
             await self.save_budget.read_limit(self.paths, self.files)
+        await self.rollbacks.start()
         self._ticked_at = decided_at = time.monotonic()
         self.stopper.install_signal_handlers()
         self._start_services(hosts, host)

@@ -14,6 +14,7 @@ from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import HostProber
+from slurm_ft.controller.detect.losses import LossMonitor
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.joined_jobs import JoinedJobs
 from slurm_ft.controller.layout_check import LayoutCheck
@@ -73,6 +74,7 @@ class Dispatcher:
     moves: MoveCoordinator
     layout: LayoutCheck
     protection: ProtectionTracker
+    losses: LossMonitor
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -201,6 +203,7 @@ class Dispatcher:
             self.layout.on_use(use)
         self.failures.on_heartbeat(agent, message, now)
         self.checkpoints.on_heartbeat(agent, message)
+        self.losses.on_heartbeat(agent.replica, agent.index, message)
         self.protection.on_heartbeat(agent, message.get("protection", []))
 
         received = self.deliveries.last(agent.key)

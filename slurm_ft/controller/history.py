@@ -54,7 +54,7 @@ class History:
     @property
     def step_reached(self) -> int:
         """The training step of the last session that reported one, or 0."""
-        return max((progress.step or 0 for progress in self.training.replicas.values()), default=0) or self.earlier_step
+        return self.training.step or self.earlier_step
 
     def saves_in(self, folder: str) -> list[Event]:
         """Returns `saves` for a run folder that may have been moved or copied to `folder` since the last session."""
@@ -88,7 +88,9 @@ class History:
         self.state = observe(self.state, event)
         self.training.replay(event)
         self.deliveries.replay(event)
-        if event.kind is Kind.KEEPER:
+        if event.kind is Kind.ROLLED_BACK:
+            self.earlier_step = event.data["step"]
+        elif event.kind is Kind.KEEPER:
             self.keepers.append(event)
         elif event.kind is Kind.SAVE_PAUSED:
             self.pauses.append(event)

@@ -81,6 +81,8 @@ class Supervisor:
         self.highest_steps: dict[int, int] = {}
         self.may_end: Callable[[int], bool] = lambda code: True
         """Returns whether the run may end with this exit code now."""
+        self.why_hold_ranks: Callable[[], str | None] = lambda: None
+        """Returns why no ranks may start now, if so."""
         self._policy = policy
         self._write = write
         self._clock = clock
@@ -169,7 +171,7 @@ class Supervisor:
                 return
 
     def _perform_unless_held(self, due: list[actions.Action]) -> bool:
-        """Performs the actions, except for launches and an end that are on hold. Returns whether it did any."""
+        """Performs the actions, except for starts and an end that are on hold. Returns whether it did any."""
         has_acted = False
         why_held = None
         for action in due:
@@ -179,6 +181,9 @@ class Supervisor:
                 if why_held:
                     self.reasons[action.replica] += f", but the launch is on hold: {why_held}"
                     continue
+            if isinstance(action, actions.StartRanks) and (why := self.why_hold_ranks()):
+                self.reasons[action.replica] = f"its ranks wait: {why}"
+                continue
             if isinstance(action, actions.EndRun) and not self.may_end(action.code):
                 continue
             self.perform(action)

@@ -9,7 +9,7 @@ import os
 import shlex
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -75,6 +75,7 @@ class SessionStartup:
 
     def __post_init__(self) -> None:
         self._host = ""
+        self._earlier_step = 0
         self._adopting = False  # True from a takeover until the agents have reconnected
 
     async def run(self, hosts: list[str], job_id: str, host: str, endpoint: str) -> None:
@@ -86,9 +87,13 @@ class SessionStartup:
         self._open_epoch(history.epoch)
         await asyncio.to_thread(history.catch_up, follower)
         adopted = self.restore(history)
-        if adopted:
-            self.failures.divergence.equal_at = await asyncio.to_thread(self._last_comparison)
-        else:
+        published = await asyncio.to_thread(self._last_published)
+        if "loss_watch" in published:
+            self.dispatcher.losses.load(published["loss_watch"])
+        if adopted and published.get("session") == self.session:
+            self.failures.divergence.equal_at = published.get("weights_equal_at")
+        self._earlier_step = history.step_reached
+        if not adopted:
             self.start_session(history, hosts, job_id, host, await self._marked_nodes(hosts))
             await self._record_resume(history)
         self.supervisor.record(Kind.CONTROLLER_STARTED, pid=os.getpid(), host=host, endpoint=endpoint, adopted=adopted)
@@ -96,13 +101,15 @@ class SessionStartup:
         if adopted:
             self.adopt_steps()
 
-    def _last_comparison(self) -> int | None:
-        """Equal weights are no event, so only `state.json` has their last step. It may be from an earlier session."""
+    def _last_published(self) -> dict[str, Any]:
+        """Equal weights and normal losses are no events, so only `state.json` has them."""
         with contextlib.suppress(RunFolderError):
-            published = read_json(self.paths.state)
-            if published.get("session") == self.session:
-                return published.get("weights_equal_at")
-        return None
+            return read_json(self.paths.state)
+        return {}
+
+    def step_reached(self) -> int:
+        """Returns the run's training step, which is an earlier job's until this one reports any."""
+        return self.training.progress.step or self._earlier_step
 
     async def refresh_history_cache(self) -> None:
         """Updates the cached history periodically, so that the next controller reads only the end of the log."""
@@ -200,6 +207,8 @@ class SessionStartup:
             trained=previous.trained and previous.stop_reason is not Reason.SAME_BATCHES,  # that training is void
             differed=has_tolerated_differences(previous),
             synced=previous.has_ever_synced,
+            can_roll_back=previous.can_roll_back,
+            loss_rise=previous.loss_rise and asdict(previous.loss_rise),
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,
             relaunched=relaunched,

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.controller.detect.losses import LossMonitor
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.services.job_comment import JobComment, summary
@@ -39,6 +40,7 @@ class StateWriter:
     recorder: Recorder
     training: TrainingTracker
     divergence: DivergenceDetector
+    losses: LossMonitor
     comment: JobComment
 
     def __post_init__(self) -> None:
@@ -65,7 +67,8 @@ class StateWriter:
         state = self.supervisor.state
         reasons = explain(now, state, self.supervisor.reasons)
         data = state_json(now, state, self.recorder.session_info, self.training.progress, reasons)
-        return {**data, "weights_equal_at": self.divergence.equal_at, "ends": self.comment.ends}
+        for_successor = {"weights_equal_at": self.divergence.equal_at, "loss_watch": self.losses.to_json()}
+        return {**data, **for_successor, "ends": self.comment.ends}
 
     def summary(self) -> str:
         return summary(self.supervisor.state, self.training.progress)

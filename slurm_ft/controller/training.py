@@ -51,8 +51,10 @@ class TrainingTracker:
         self._restored: dict[int, int] = {}  # the last attempt of each replica that has named the source of its state
 
     def observe(self, event: Event) -> None:
-        if event.kind in (Kind.NOTE, Kind.DATA_MODE):
+        if event.kind in (Kind.NOTE, Kind.DATA_MODE, Kind.ROLLED_BACK):
             self.progress.replay(event)
+        if event.kind is Kind.ROLLED_BACK:  # the job is not to resume from the earlier one's last checkpoint
+            self.resume = None
 
     def uses_torchft(self, replica: int) -> bool:
         return self.progress.of(replica).member is not None

@@ -5,14 +5,16 @@ writes.py tracks those that are still being written.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import islice, takewhile, zip_longest
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.migrations import checkpoint_format
 from slurm_ft.core.request_ids import BY_REPLICA, diverged_writers
+from slurm_ft.core.rollback_state import Rollback
 
 SHARED = -1
 """The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
@@ -138,18 +140,28 @@ def _joint_entry(parts: Mapping[int, Checkpoint]) -> dict[str, Any]:
 
 
 class Index:
-    """The complete checkpoints of all sessions, by owner and path, the newest last."""
+    """The complete checkpoints of all sessions, by owner and path, the newest last.
 
-    KINDS = (Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED)
+    Attributes:
+        rollbacks: Those that have taken checkpoints out, the oldest first.
+        first_step: The lowest step that has ever had a checkpoint.
+    """
+
+    KINDS = (Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED, Kind.ROLLED_BACK)
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.owners: dict[int, dict[str | int, Checkpoint]] = {}
+        self.rollbacks: list[Rollback] = []
+        self.first_step = sys.maxsize
         self._requests: set[str] = set()  # their checkpoints are listed, so their SAVE_ENDED adds nothing
         for event in events:
             self.observe(event)
 
     def observe(self, event: Event) -> bool:
         """Applies an event of one of the KINDS. Returns whether the index has changed."""
+        if event.kind is Kind.ROLLED_BACK:
+            self._roll_back(Rollback.of(event.data))
+            return True
         if event.data.get("overwritten"):
             return self._remove(owner_of(event), event.data.get("path", ""))
         if not event.data.get("complete"):
@@ -168,6 +180,17 @@ class Index:
         self._add_request(checkpoint, event.data.get("parts"))
         return True
 
+    def _roll_back(self, rollback: Rollback) -> None:
+        """The checkpoint that the run returns to becomes the newest, whatever the order in which they were written."""
+        self.rollbacks.append(rollback)
+        for owner, known in self.owners.items():
+            kept = sorted((each for each in known.values() if each.step <= rollback.step), key=lambda each: each.step)
+            self.owners[owner] = {_key(each): each for each in kept}
+
+    def of_training(self) -> list[Checkpoint]:
+        """Returns the checkpoints of a run that has one training."""
+        return [checkpoint for known in self.owners.values() for checkpoint in known.values()]
+
     def _add_request(self, checkpoint: Checkpoint, parts: Mapping[str, tuple[int, str]] | None) -> None:
         """Adds the checkpoints of a SAVE_ENDED event. Earlier releases recorded only the end of a request."""
         if not parts:
@@ -177,6 +200,7 @@ class Index:
             self._add(int(owner), replace(checkpoint, step=step, path=path))
 
     def _add(self, owner: int, checkpoint: Checkpoint) -> None:
+        self.first_step = min(self.first_step, checkpoint.step)
         known = self.owners.setdefault(owner, {})
         replaced = known.pop(_key(checkpoint), None)
         if replaced is not None and replaced.final:
@@ -229,7 +253,8 @@ class Index:
         entries.reverse()
         if replicas:
             entries.sort(key=lambda entry: entry["t"])
-        return {"schema": 1, "saves": entries}
+        rollbacks = {"rollbacks": list(map(asdict, self.rollbacks))} if self.rollbacks else {}
+        return {"schema": 1, "saves": entries, **rollbacks}
 
     def _listed(self, owner: int) -> list[Checkpoint]:
         """Returns the owner's checkpoints that `saved.json` lists, the newest first."""

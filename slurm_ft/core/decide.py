@@ -12,6 +12,7 @@ This module starts, restarts and stops replicas, and leaves these questions to o
     run_end.py              when the run ends, and with which exit code
     move_decisions.py       when a healthy replica leaves a drained, slow or unwanted node
     job_decisions.py        which replicas a joined job gets, and how they leave with it
+    rollbacks.py            how the ranks end for a rollback
 
 Before a run fails or ends for lack of nodes, its surviving ranks are asked to save. They get LAST_SAVE_TIMEOUT, or
 `save_within` if that is longer, plus `save_timeout` to finish a checkpoint that they have begun. Ranks cannot save
@@ -34,6 +35,7 @@ from slurm_ft.core import (
     missing_nodes,
     move_decisions,
     network_faults,
+    rollbacks,
     run_end,
     saves,
 )
@@ -130,7 +132,7 @@ def explain_mesh(state: RunState) -> dict[int, str]:
 
 def is_steady(state: RunState) -> bool:
     """Returns whether no timeout is pending, so that only a new event can change the result of `decide`."""
-    if state.save or state.stop or state.first_done is not None:
+    if state.save or state.stop or state.rollback or state.first_done is not None:
         return False
     for job in state.joined_jobs:
         is_idle = not any(state.job_of(replica) is job for replica in state.replicas)
@@ -189,7 +191,7 @@ def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str | 
     actions: list[Action] = []
     reasons: dict[int, str] = {}
     launches = sum(replica.state is State.LAUNCHING for replica in state.replicas)
-    is_ending = bool(why_end) or state.first_done is not None
+    is_ending = bool(why_end) or state.first_done is not None or state.rollback is not None
     for replica in state.replicas:
         needs_attention = is_ending or replica.unreachable or replica.jit.writing or state.departure_of(replica)
         if replica.state is State.TRAINING and not needs_attention:
@@ -338,6 +340,8 @@ def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_e
     if missing_nodes.must_drop_agent(now, replica, state, policy):
         first_host = next(iter(replica.unreachable))
         return DropAgent(replica.id, first_host), f"{', '.join(replica.unreachable)} is unreachable"
+    if kill := rollbacks.stop_ranks(replica, state):  # also during a stop, whose checkpoint would be abandoned
+        return kill
     if stop := _stop(now, replica, state, policy, why_end):
         return stop
     departure = state.departure_of(replica)

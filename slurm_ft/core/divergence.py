@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Protocol
 
 from slurm_ft.core.event_data import RankFailed, RecordEvent
-from slurm_ft.core.events import Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import WRONG_TRAINING, Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Divergence, RankId, Replica, RunState, State
@@ -390,6 +390,12 @@ class DivergenceDetector:
         self._samples = Samples(WAIT + every)
         self._resynchronized: tuple[float, int] | None = None  # the last time, and its sync step
         self.equal_at: int | None = None
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.ROLLED_BACK:  # the same sync steps will have other weights
+            self._samples.drop_all()
+            self._resynchronized = None
+            self.equal_at = None
 
     def add(self, replica: int, message: Mapping[str, Any], now: float) -> None:
         """Adds a node's fingerprints, and compares at once if all ranks have reported. `now` is monotonic time."""

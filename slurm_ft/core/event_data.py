@@ -186,7 +186,8 @@ UndeclaredKind = Literal[
     Kind.PROTECTION, Kind.SEPARATE, Kind.WEIGHTS, Kind.INJECTED, Kind.KEEPER, Kind.NOTE, Kind.WEIGHTS_SAVED,
     Kind.LOOP, Kind.JOB_JOINED, Kind.JOB_REFUSED, Kind.JOB_LEAVING, Kind.JOB_LEFT, Kind.LEAVE_PAUSED,
     Kind.REPLICA_VACATED, Kind.REPLICA_PLACED, Kind.JOB_SUBMITTED, Kind.JOB_WITHDRAWN, Kind.SUBMISSION_FAILED,
-    Kind.SUBMISSION_LIMIT,
+    Kind.SUBMISSION_LIMIT, Kind.LOSS_ROSE, Kind.LOSS_SETTLED, Kind.ROLLBACK_STARTED, Kind.ROLLBACK_REFUSED,
+    Kind.ROLLED_BACK,
 ]  # fmt: skip
 """All other kinds. With `Kind` in its place, a wrong call for a declared kind would match the overload for these."""
 

@@ -122,6 +122,11 @@ class Kind(StrEnum):
     PROTECTION = "protection"  # what failures will cost, whenever that changes
     SEPARATE = "separate"  # several replicas train without torchft
     WEIGHTS = "weights"  # the weights have diverged, or are equal again
+    LOSS_ROSE = "loss_rose"
+    LOSS_SETTLED = "loss_settled"
+    ROLLBACK_STARTED = "rollback_started"
+    ROLLBACK_REFUSED = "rollback_refused"
+    ROLLED_BACK = "rolled_back"
     INJECTED = "injected"
     KEEPER = "keeper"
     NOTE = "note"

@@ -29,6 +29,9 @@ class LossCurve:
             for replicas, batch in from_record(event):
                 first, last = batch.train or (batch.first, batch.last)
                 self._add((first + last) / 2, batch.loss, len(batch) * len(replicas))
+        elif event.kind is Kind.ROLLED_BACK:
+            bins_kept = ((get_int(data, "step") or 0) + 1) // self.width
+            self.bins = {index: sums for index, sums in self.bins.items() if index < bins_kept}
         elif event.kind in (Kind.COMMIT, Kind.PROGRESS):
             if event.kind is Kind.PROGRESS and event.replica == 0:
                 self._forget_earlier_training(event)

@@ -161,6 +161,8 @@ class RunProgress:
             for replicas, item in from_record(event):
                 for replica in replicas:
                     self.commits(replica, item)
+        if event.kind is Kind.ROLLED_BACK:
+            self._roll_back(get_int(event.data, "step") or 0)
         if event.replica is None:
             return
         entry = self.of(event.replica)
@@ -180,6 +182,18 @@ class RunProgress:
                 self.joined(event.replica, data)
             case Kind.SURVIVORS_TOLD if not data.get("may_return"):
                 entry.member = None
+
+    def _roll_back(self, step: int) -> None:
+        for entry in self.replicas.values():
+            entry.step = entry.step and min(entry.step, step)
+            entry.loss = None
+            entry.loss_step = None
+            entry.unrecorded = False
+
+    @property
+    def step(self) -> int:
+        """The highest training step of any replica, or 0."""
+        return max((entry.step or 0 for entry in self.replicas.values()), default=0)
 
     def _replay_note(self, event: Event) -> None:
         match notes.topic(event):

@@ -19,13 +19,15 @@ class Reason(StrEnum):
     MOVE = "move"  # the replica moves to spare nodes as planned
     LEAVE = "leave"  # the replica's job leaves the run
     RELAUNCH = "relaunch"  # the run starts again with another layout
+    ROLLBACK = "rollback"  # all replicas go back to an earlier checkpoint
     UNPROTECTED = "unprotected"  # --require-protection, and a restart would start over
     REFUSED = "refused"  # a rank has found that it would not continue the same training
     DIVERGED = "diverged"  # the replicas have different weights, and cannot be healed
     SAME_BATCHES = "same_batches"  # the replicas of a new run train the same data
     MISTAKE = "mistake"  # the script would give a wrong result after a restart, or has begun to
+    BAD_TRAINING = "bad_training"  # the training is to be rolled back, and cannot be
     OTHER = "other"
 
 
-WRONG_TRAINING = frozenset({Reason.DIVERGED, Reason.SAME_BATCHES, Reason.MISTAKE})
+WRONG_TRAINING = frozenset({Reason.DIVERGED, Reason.SAME_BATCHES, Reason.MISTAKE, Reason.BAD_TRAINING})
 """A stop for these reasons overrides any other, and fails the run even if its replicas finish."""

@@ -361,7 +361,7 @@ def _step_ending(replica: Replica, event: Event) -> Replica:
     then = State(event.data["then"])
     why = str(event.data.get("why", ""))
     reason = get_reason(event.data)
-    if reason is Reason.MOVE:  # without a failure, the next launch is no restart
+    if reason in (Reason.MOVE, Reason.ROLLBACK):  # without a failure, the next launch is no restart
         replica = replace(replica, failure=None, outage=None, phases={})
     elif reason is Reason.LEAVE:
         has_failed = replica.state in (State.BROKEN, State.CLEARING, State.LOST)

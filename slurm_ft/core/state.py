@@ -17,6 +17,7 @@ from slurm_ft.core.move_state import Moves
 from slurm_ft.core.phases import CHECKPOINT, EVAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.replenish_state import Submissions
+from slurm_ft.core.rollback_state import LossRise, Rollback
 from slurm_ft.core.writes import Writes
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -381,7 +382,7 @@ class Replica:
 
     def ending_grace(self, usual: float) -> float:
         """Returns the seconds between SIGTERM and SIGKILL for repeating the command that ends its job step."""
-        return 0.0 if self.reason_code in (Reason.RELAUNCH, Reason.REFUSED) else usual
+        return 0.0 if self.reason_code in (Reason.RELAUNCH, Reason.REFUSED, Reason.ROLLBACK) else usual
 
     def to(self, state: State, t: float, **changes: Any) -> Replica:
         """Returns a copy that has entered `state` at time `t`, with further changes to its fields."""
@@ -547,6 +548,9 @@ class RunState:
         submissions: The jobs that the run has submitted for its absent replicas.
         array: The job array whose tasks share the run, or '' if the head's job owns it.
         head_host: The node of the controller.
+        can_roll_back: The program is `titan` or loops over `optimizer.steps`, as this job or an earlier one has shown.
+        loss_rise: The rise of the loss that is still open, of this job or an earlier one.
+        rollback: The rollback in progress.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -604,6 +608,9 @@ class RunState:
     submissions: Submissions = field(default_factory=Submissions)
     array: str = ""
     head_host: str = ""
+    can_roll_back: bool = False
+    loss_rise: LossRise | None = None
+    rollback: Rollback | None = None
 
     def required_replicas(self, min_replicas: int) -> int:
         """Returns the fewest replicas that can train. The script may need more than the run's `min_replicas`."""

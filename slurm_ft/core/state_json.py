@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from slurm_ft.core import divergence, nonfinite, progress_text
+from slurm_ft.core import divergence, nonfinite, progress_text, rollbacks
 from slurm_ft.core.job_state import JoinedJob
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState
@@ -28,7 +28,7 @@ def state_json(
         "unfit": dict(state.unhealthy),
         "ended": state.ended,
         "stop": state.stop,
-        "notes": [*divergence.notes(state), *nonfinite.notes(state, now)],
+        "notes": [*divergence.notes(state), *rollbacks.notes(state), *nonfinite.notes(state, now)],
         "warnings": list(training.warnings.values()),
         "stalls": list(progress_text.stall_notes(training, state, now)),
         "replicas": [

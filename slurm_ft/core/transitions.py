@@ -26,6 +26,7 @@ from slurm_ft.core import (
     phases,
     replenish_state,
     resumes,
+    rollbacks,
     root_cause,
     saves,
 )
@@ -42,6 +43,7 @@ from slurm_ft.core.replica_transitions import (
     ranks_taken_over,
     stopped_serving,
 )
+from slurm_ft.core.rollback_state import LossRise
 from slurm_ft.core.state import RANKS_RUN, Divergence, FinalModel, Replica, RunState, SavedState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
@@ -110,6 +112,8 @@ def _run_started(_: RunState, event: Event) -> RunState:
         is_requeued=bool(data.get("restart")),
         submissions=replenish_state.Submissions.at_start(event),
         array=array,
+        can_roll_back=bool(data.get("can_roll_back")),
+        loss_rise=LossRise.of(data["loss_rise"]) if data.get("loss_rise") else None,
     )
 
 
@@ -291,6 +295,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.COMMITS: _commits,
     Kind.HELD_BACK: _held_back,
     Kind.PHASES: _phases,
+    Kind.BATCHES: lambda state, _: replace(state, can_roll_back=True),  # only `titan` counts them
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
     Kind.LAYOUT: _layout,
     Kind.WEIGHTS: _weights,
@@ -310,6 +315,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     **host_transitions.HANDLERS,
     **job_transitions.HANDLERS,
     **move_transitions.HANDLERS,
+    **rollbacks.HANDLERS,
     **dict.fromkeys(replenish_state.HANDLERS, _submission),
 }
 
@@ -337,7 +343,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
         case Kind.WEIGHTS_SAVED:
             return state.with_replica(replace(replica, has_saved_weights=True))
         case Kind.LOOP:
-            return replace(state, uses_steps=True).with_replica(
+            return replace(state, uses_steps=True, can_roll_back=True).with_replica(
                 replace(replica, has_left_loop=bool(data.get("has_left")))
             )
         case Kind.MEMBER | Kind.MEMBER_LEFT:

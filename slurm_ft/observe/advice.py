@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
@@ -13,7 +14,7 @@ from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import story
 from slurm_ft.observe.goodput import Goodput
-from slurm_ft.observe.incidents import ACTOR_FAILURE, VOTES, Incident
+from slurm_ft.observe.incidents import ACTOR_FAILURE, LOSS, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import MissedJob, RunStatus
 from slurm_ft.run_folder.preserved import STARTED_OVER
@@ -41,6 +42,7 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     started_over = _started_over(ledger)
     given_up = _given_up(ledger)
     suggestions = [
+        _high_loss(ledger),
         started_over,
         story.mpi_hint(ledger) if given_up else None,
         _same_host(incidents, status),
@@ -60,13 +62,25 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     return _present(suggestions)[:MAX_ADVICE]
 
 
+def _high_loss(ledger: Ledger) -> str | None:
+    state = ledger.state
+    rise = state.loss_rise
+    if rise is None or state.rollback is not None:
+        return None
+    folder = shlex.quote(str(ledger.run_info.get("folder", "RUN")))
+    remedy = f"resume from a checkpoint before step {rise.first}"
+    if state.can_roll_back:
+        remedy = f"`slurm-ft rollback {folder} --skip {rise.last - rise.first + 1}` goes back, and skips that data"
+    return f"the loss is high: {remedy}. If that is expected, use `slurm-ft rollback {folder} --dismiss`"
+
+
 def _present(suggestions: Iterable[str | None]) -> list[str]:
     return [suggestion for suggestion in suggestions if suggestion]
 
 
 def _has_unexplained_failures(incidents: Sequence[Incident]) -> bool:
-    """Returns False if all faults were injected, or if failed votes or a refusal have named their own remedy."""
-    if any(incident.replica == VOTES or incident.cause == REFUSED for incident in incidents):
+    """Returns False if all faults were injected, or if one of the incidents has named its own remedy."""
+    if any(incident.replica in (VOTES, LOSS) or incident.cause == REFUSED for incident in incidents):
         return False
     return any(not incident.injected for incident in incidents)
 

@@ -21,7 +21,7 @@ from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
 from slurm_ft.core.vote_errors import ABORT_NOTICE, is_local
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
-from slurm_ft.observe import job_text, moves
+from slurm_ft.observe import job_text, moves, rollbacks
 from slurm_ft.observe.lost_updates import LostUpdates
 from slurm_ft.observe.text import exit_meaning, hostlist, plural, short, span
 from slurm_ft.util.units import format_bytes
@@ -395,5 +395,6 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RUN_ENDED: describe_run_end,
     **job_text.FORMATTERS,
     **moves.FORMATTERS,
+    **rollbacks.FORMATTERS,
 }
 """The function that describes each kind of event. It returns None if the event needs no message."""

@@ -15,6 +15,7 @@ from slurm_ft.core.commits import Commits
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.observe.incidents import (
     HEAD,
+    LOSS,
     NOT_RESUMED,
     WEIGHTS,
     Incident,
@@ -190,7 +191,7 @@ class IncidentBook:
 
     def interrupt_all(self, why: str) -> None:
         self._open.pop(WEIGHTS, None)  # it keeps its outcome, because the weights still differ
-        for replica in list(self._open):
+        for replica in [each for each in self._open if each != LOSS]:  # that one outlasts its job
             self.close(replica, "interrupted", why)
 
     def withdraw(self, incident: Incident) -> None:

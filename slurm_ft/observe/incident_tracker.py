@@ -18,7 +18,7 @@ from slurm_ft.observe.incidents import (
     Vote,
 )
 from slurm_ft.observe.replica_incidents import ReplicaIncidents
-from slurm_ft.observe.run_incidents import Failovers, track_divergence, track_failed_votes
+from slurm_ft.observe.run_incidents import Failovers, track_divergence, track_failed_votes, track_loss
 
 
 class IncidentTracker:
@@ -76,3 +76,4 @@ class IncidentTracker:
         self._failovers.track(event, state, votes, self._expects_progress)
         track_divergence(self._book, event, state)
         track_failed_votes(self._book, event, t)
+        track_loss(self._book, event)

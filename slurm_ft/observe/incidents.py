@@ -1,6 +1,7 @@
 """An incident and its recovery timeline. incident_tracker.py derives them from a run's events.
 
-An incident is a replica that has failed or was left out, a head failover, diverged weights or a series of failed votes.
+An incident is a replica that has failed or was left out, a head failover, diverged weights, a series of failed votes
+or a rise of the loss.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ WEIGHTS = -2
 """The value of `Incident.replica` when weights diverged and no replica was restarted for it."""
 VOTES = -3
 """The value of `Incident.replica` when commit votes failed repeatedly."""
+LOSS = -4
+"""The value of `Incident.replica` when the loss has risen."""
 
 FAILOVER_STAGES = ("head", "controller", "adopted")
 STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "healed", "committed", "progressed")
@@ -46,6 +49,7 @@ CAUSES = {
     "link": "link failed",
     "differ": "diverged",
     "failed votes": "failed repeatedly",
+    "loss rose": "rose",
 }
 """Display names for the values of `Incident.cause` that do not explain themselves."""
 
@@ -64,6 +68,8 @@ OUTCOMES = {
     "finished": "the other replicas finished first",
     "interrupted": "interrupted by the end of the job",
     "parted": "unresolved",
+    "rolled back": "rolled back",
+    "dismissed": "dismissed",
 }
 NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
 """The outcomes of an incident after which the replica has not trained again."""
@@ -86,7 +92,8 @@ class Incident:
     """One failure and the recovery from it.
 
     Attributes:
-        replica: The replica that failed; -1 for a head failover, -2 for diverged weights, -3 for failed votes.
+        replica: The replica that failed; -1 for a head failover, -2 for diverged weights, -3 for failed votes,
+            -4 for a rise of the loss.
         attempt: The attempt that failed.
         failed: When the failure occurred, as a Unix time.
         what: The failure message.
@@ -102,7 +109,8 @@ class Incident:
         restart_level: `in place`, `by step` (in a new job step) or `spare`; for a failover, `to NODE`. Empty before the
             restart.
         outcome: `open`, `healed` (recovered), `failed again`, `given up`, `stopped`, `finished` (the other replicas
-            finished first), `interrupted` (the job ended) or `parted` (the weights still differ).
+            finished first), `interrupted` (the job ended), `parted` (the weights still differ, or the loss is still
+            high), `rolled back` or `dismissed`.
         why: The reason for the outcome, if the replica did not recover.
         source: Where the restarted ranks got their state: `live`, `snapshot`, `neighbour`, `peer`, `jit`, `disk` or
             `none`. Empty if they did not report it.
@@ -157,9 +165,9 @@ class Incident:
 
     @property
     def label(self) -> str:
-        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `2 (trainers)`, `head`, `weights` or `votes`."""
+        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `2 (trainers)`, or a word such as `head`."""
         if self.replica < 0:
-            return {HEAD: "head", WEIGHTS: "weights", VOTES: "votes"}[self.replica]
+            return {HEAD: "head", WEIGHTS: "weights", VOTES: "votes", LOSS: "loss"}[self.replica]
         if self.role:
             return with_role(self.replica, self.role)
         return str(self.replica) if self.rank is None else f"{self.replica}-{self.rank}"

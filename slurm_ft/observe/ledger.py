@@ -65,18 +65,29 @@ class Ledger:
         self.transfers = Transfers()
         self.moves: list[Event] = []
         """The end of each completed move."""
+        self.rollbacks: list[Event] = []
         self.take(events)
 
     @property
     def work(self) -> Work:
         is_undisturbed = self.state.ended == 0 and len(self.sessions) == 1 and not self.incidents.all
-        return self.counter.total(is_undisturbed)
+        return self.counter.total(is_undisturbed and not self.rollbacks, self.left_out_batches)
+
+    @property
+    def left_out_batches(self) -> int:
+        """The batches of the steps so far that rollbacks have left without an update."""
+        newest = self.counter.newest
+        if not self.rollbacks or newest is None:
+            return 0
+        reached = max(newest.last + 1, newest.train[1] if newest.train else 0)
+        skipped = (range(each.first, min(each.skipped.stop, reached + 1)) for each in self.checkpoints.rollbacks)
+        return len(set().union(*skipped)) * self.sessions[-1].replicas
 
     @property
     def has_failed(self) -> bool:
-        """Whether the run has had an incident, or has lost a job without notice."""
+        """Whether the run has had an incident or a rollback, or has lost a job without notice."""
         has_lost_job = any(session.ended is None and session.stopped is None for session in self.sessions[:-1])
-        return bool(self.incidents.all) or has_lost_job
+        return bool(self.incidents.all or self.rollbacks) or has_lost_job
 
     @property
     def skipped(self) -> Skipped | None:
@@ -85,7 +96,7 @@ class Ledger:
         if not work.planned_batches:
             return None
         rejected = sum(self.counter.rejected.values())
-        absent = max(0, work.planned_batches - work.batches - rejected)
+        absent = max(0, work.planned_batches - work.batches - rejected - self.left_out_batches)
         if self.counter.titan_count is not None:  # `titan` repeats the batches of a failed step
             return Skipped(work.batches, absent, rejected)
         dropped = sum(session.dropped_batches() for session in self.sessions)
@@ -131,6 +142,8 @@ class Ledger:
             self.last_save = event
         elif event.kind is Kind.PROTECTION:
             self.protection = dict(event.data)
+        elif event.kind is Kind.ROLLED_BACK:
+            self.rollbacks.append(event)
         elif event.kind is Kind.TRANSFER:
             self.transfers.add(event)
         elif event.kind is Kind.MOVE_ENDED and event.data.get("spares") and not event.data.get("error"):
@@ -186,7 +199,7 @@ class Ledger:
             votes = self._record_commits(session, event)
         elif event.replica in range(len(self.state.replicas)):
             votes = self._record_replica(session, before, event)
-        elif event.kind is Kind.NOTE:
+        elif event.kind in (Kind.NOTE, Kind.ROLLED_BACK):
             self.training.replay(event)
         self.incidents.add(before, event, self.state, occurred_at(event), votes)
         if votes or event.kind in (Kind.PROGRESS, Kind.BATCHES, Kind.RUN_ENDED):

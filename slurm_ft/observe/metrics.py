@@ -161,15 +161,15 @@ class RunMetrics:
 
 
 def is_healthy(
-    run_status: RunStatus, alive: bool | None, has_diverged: bool = False, excused: Collection[int] = ()
+    run_status: RunStatus, alive: bool | None, is_spoiled: bool = False, excused: Collection[int] = ()
 ) -> bool:
     """Returns whether all replicas train without warnings, or the run exited with code 0, a finite loss and one model.
 
     `alive` comes from `liveness.is_alive`, and is None while the status is recent. The `excused` replicas need not
-    train.
+    train. A run `is_spoiled` by diverged weights or a high loss.
     """
     if run_status.ended is not None:
-        return run_status.ended == 0 and not run_status.bad_loss and not has_diverged
+        return run_status.ended == 0 and not run_status.bad_loss and not is_spoiled
     expected = (row for row in run_status.replicas if row.id not in excused)
     replicas = all(status.color(row.state) == "good" for row in expected)
     return alive is None and run_status.state() == "RUNNING" and replicas and not run_status.problems
@@ -187,7 +187,8 @@ def _vacant_as_planned(ledger: Ledger) -> set[int]:
 def _of_run(run_status: RunStatus, alive: bool | None, ledger: Ledger) -> Iterator[Sample]:
     labels = {"name": run_status.name, "job_id": run_status.job_id, "cluster": run_status.cluster}
     yield Sample("slurm_ft_run_info", labels, 1)
-    is_well = is_healthy(run_status, alive, ledger.state.has_diverged, excused=_vacant_as_planned(ledger))
+    is_spoiled = ledger.state.has_diverged or ledger.state.loss_rise is not None
+    is_well = is_healthy(run_status, alive, is_spoiled, excused=_vacant_as_planned(ledger))
     yield Sample("slurm_ft_run_well", {}, is_well)
     current = run_status.state(alive).partition(":")[0]
     yield from (Sample("slurm_ft_run_state", {"state": state}, state == current) for state in RUN_STATES)

@@ -18,7 +18,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import joined_jobs, ledger, moves, results, runs, story, text, training, transfers
+from slurm_ft.observe import joined_jobs, ledger, moves, results, rollbacks, runs, story, text, training, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -116,6 +116,8 @@ class Report:
         jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
         moves: The `move_ended` event of each completed move to a spare node. Planned moves are not incidents.
         training: The step, the remaining time, the loss and the lost updates.
+        rollbacks: The `rolled_back` event of each rollback.
+        high_loss: The description of a rise of the loss that is still open, or "".
         failure_lines: The failures of the replicas in `failures`, for display.
     """
 
@@ -142,6 +144,8 @@ class Report:
     moves: tuple[Event, ...] = ()
     training: Training = field(default_factory=Training)
     failure_lines: tuple[str, ...] = ()
+    rollbacks: tuple[Event, ...] = ()
+    high_loss: str = ""
 
     @property
     def was_interrupted(self) -> bool:
@@ -212,6 +216,8 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
         moves=tuple(ledger.moves),
+        rollbacks=tuple(ledger.rollbacks),
+        high_loss=ledger.state.loss_rise.description if ledger.state.loss_rise else "",
         training=training.summarize(ledger, status),
         transfers=tuple(ledger.transfers.all),
         jit_checkpoints=tuple(ledger.jit.all),
@@ -272,6 +278,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         heading = f"at the start of job {text.clean(job_id)}:"  # it may have failed to resume
         output += [heading, *(f"  {text.clean(note)}" for note in notes), ""]
     output += _incident_section(with_shown_incidents(report, alive))
+    output += rollbacks.lines(report.rollbacks)
     output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)
     output += results.jit_checkpoint_lines(report.jit_checkpoints, len(status.replicas) > 1)
@@ -436,6 +443,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             for row in map(row_json, status.replicas)
         ],
         "incidents": [story.incident_json(incident) for incident in report.incidents],
+        "rollbacks": [rollbacks.to_json(event) for event in report.rollbacks],
         "moves": [moves.to_json(move) for move in report.moves],
         "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
         **(

@@ -1,4 +1,4 @@
-"""Opens and closes the incidents that concern the whole run: head failovers, diverged weights and failed votes."""
+"""Opens and closes the incidents that concern the whole run: failovers, diverged weights, failed votes, the loss."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from slurm_ft.core.state import Failure, RunState
 from slurm_ft.observe.incident_book import IncidentBook
 from slurm_ft.observe.incidents import (
     HEAD,
+    LOSS,
     VOTES,
     WEIGHTS,
     Incident,
@@ -97,6 +98,18 @@ def track_divergence(book: IncidentBook, event: Event, state: RunState) -> None:
     elif event.data.get("then") != "heal":
         what = divergence.what
         book.open(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
+
+
+def track_loss(book: IncidentBook, event: Event) -> None:
+    """Keeps an incident open while the loss is high, across jobs."""
+    if event.kind is Kind.LOSS_ROSE:
+        book.open(Incident(LOSS, 0, event.t, str(event.data.get("what")), "loss rose", outcome="parted"))
+    elif event.kind is Kind.LOSS_SETTLED and event.data.get("accepted"):
+        book.close(LOSS, "dismissed")
+    elif event.kind is Kind.LOSS_SETTLED:
+        book.close(LOSS, "healed", str(event.data.get("what")))
+    elif event.kind is Kind.ROLLED_BACK:
+        book.close(LOSS, "rolled back")
 
 
 def track_failed_votes(book: IncidentBook, event: Event, t: float) -> None:

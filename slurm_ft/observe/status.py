@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from slurm_ft.core import divergence, nonfinite, progress_text
+from slurm_ft.core import divergence, nonfinite, progress_text, rollbacks
 from slurm_ft.core.decide import decide, explain, explain_mesh
 from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.roles import role_of
@@ -134,7 +134,8 @@ class RunStatus:
         ended: The run's exit code, or None if it has not ended.
         stop: Why the run is stopping or was stopped. Empty if no stop was requested.
         note: The controller's message for the headline of `slurm-ft status`.
-        notes: Warnings about diverged weights, replicas that do not synchronize, stragglers and non-finite gradients.
+        notes: Warnings about diverged weights, replicas that do not synchronize, stragglers, a high loss and
+            non-finite gradients.
         weights_equal_at: The latest sync step at which the replicas' weights were verified to be equal.
         replicas: The status of each replica.
         stalls: Warnings that the run or a replica has stopped making progress.
@@ -313,7 +314,7 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Run
         started=ledger.began,
         ended=ledger.state.ended,
         stop=ledger.state.stop,
-        notes=(*divergence.notes(ledger.state), *nonfinite.notes(ledger.state, now)),
+        notes=(*divergence.notes(ledger.state), *rollbacks.notes(ledger.state), *nonfinite.notes(ledger.state, now)),
         warnings=tuple(ledger.training.warnings.values()),
         stalls=progress_text.stall_notes(ledger.training, ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),

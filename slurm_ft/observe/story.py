@@ -11,7 +11,7 @@ from slurm_ft.core.roles import with_role
 from slurm_ft.core.root_cause import REFUSED
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_end
-from slurm_ft.observe.incidents import STAGES, Incident
+from slurm_ft.observe.incidents import LOSS, STAGES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus, describe_next_jobs
 from slurm_ft.train.notices import MPI_WARNING
@@ -88,7 +88,8 @@ def last_failure_lines(ledger: Ledger, is_dead: bool = False) -> list[str]:
     incident = last(ledger.incidents.all)
     if incident is None:
         return []
-    has_ended_earlier_job = incident.outcome != "healed" and incident not in ledger.incidents.of_job
+    ends_with_job = incident.outcome != "healed" and incident.replica != LOSS
+    has_ended_earlier_job = ends_with_job and incident not in ledger.incidents.of_job
     ending = "in an earlier job" if has_ended_earlier_job else outcome(as_shown(incident, is_dead))
     return [text.clean(f"{heading('last', incident, ledger)}: {cause(incident)}; {ending}")]
 

@@ -7,6 +7,7 @@ from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import results, story, text
 from slurm_ft.observe.event_text import describe_end
+from slurm_ft.observe.incidents import LOSS
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
@@ -30,11 +31,13 @@ def lost_events_warning(paths: RunPaths, ledger: Ledger, code: int) -> str | Non
 def data_lines(ledger: Ledger) -> list[str]:
     """Says at the end of a run what failures have done to its data. A healthy run has no such lines."""
     skipped = ledger.skipped
-    if skipped is None or not (skipped.total or ledger.incidents.all):
+    if skipped is None or not (skipped.total or ledger.incidents.all or ledger.rollbacks):
         return []
     work = ledger.work
     lines = work.lines()
-    if missing := work.planned_batches - work.batches:
+    if ledger.left_out_batches:
+        lines.append(f"  skipped after a rollback: {ledger.left_out_batches}")
+    if missing := work.planned_batches - work.batches - ledger.left_out_batches:
         lines.append(f"  missing because a replica was absent or a step failed: {missing}")
     count = ledger.counter.titan_count
     if count is not None and count.taken_over:
@@ -46,7 +49,7 @@ def data_lines(ledger: Ledger) -> list[str]:
 
 def recovery_lines(ledger: Ledger) -> list[str]:
     """Concludes a successful run of torchft replicas whose last job has had failures."""
-    incidents = ledger.incidents.of_job
+    incidents = [incident for incident in ledger.incidents.of_job if incident.replica != LOSS]
     if not incidents or not ledger.work.planned_batches:
         return []
     first = incidents[0]
@@ -61,6 +64,14 @@ def recovery_lines(ledger: Ledger) -> list[str]:
     return [f"{text.plural(len(incidents), 'failure')}: {outcome} (details: `slurm-ft report`)"]
 
 
+def loss_lines(ledger: Ledger) -> list[str]:
+    """Names the rollbacks, and a loss that is still high."""
+    lines = [f"rolled back {rollback.description}" for rollback in ledger.checkpoints.rollbacks]
+    if rise := ledger.state.loss_rise:
+        lines.append(f"warning: {rise.description}; see `slurm-ft explain`")
+    return lines
+
+
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
     """Returns the lines to print for a run that exited with `code`: its data, checkpoints and failures.
 
@@ -71,7 +82,8 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     ledger = ledger_of(paths)
     warning = lost_events_warning(paths, ledger, code)
     if not code:
-        lines = recovery_lines(ledger) + data_lines(ledger) + results.lines(ledger.checkpoints.results())
+        lines = recovery_lines(ledger) + loss_lines(ledger) + data_lines(ledger)
+        lines += results.lines(ledger.checkpoints.results())
         return [*lines, f"warning: {warning}"] if warning else lines
     if warning:
         return [warning]

@@ -423,9 +423,12 @@ class WorkCounter:
         """The mean size of a batch, or 0 if it is unknown."""
         return self.tokens.batch_size(self.newest)
 
-    def total(self, is_undisturbed: bool = False) -> Work:
-        """Returns the count. `is_undisturbed` says that nothing can have falsified the program's counters."""
-        batches = self._batches.trained
+    def total(self, is_undisturbed: bool = False, left_out: int = 0) -> Work:
+        """Returns the count, without the batches that rollbacks have `left_out`.
+
+        `is_undisturbed` says that nothing can have falsified the program's counters.
+        """
+        batches = max(0.0, self._batches.trained - left_out)
         planned = max(batches, self._batches.planned)
         batch_tokens = self.batch_tokens
         tokens = round(batches * batch_tokens)

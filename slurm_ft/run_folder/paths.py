@@ -22,13 +22,14 @@ peers/<replica>.<rank>      the address at which each rank serves its state to r
 copies/<name>.json          which node's keeper holds the copy of a named state
 stop                        create this file to make the run save a checkpoint and stop
 save                        create this file to request a checkpoint
+rollback.json               a request of `slurm-ft rollback` that has not taken effect yet
 chain.json                  the run's chained jobs, written by `submit --chain`
 submitted.json              the job that was last submitted for this run, and those that were queued then
 adopted.json                the --run-dir for which this folder stands in (submit/misplaced_runs.py)
 again.json                  how the run continues after this job, written by the head
 skipped.json                the last job that found the run ended, written by `slurm-ft run`
 excluded.json               the nodes that the run has excluded from each job, written by the head
-saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
+saved.json                  the newest complete checkpoints and the rollbacks, written by the controller for the ranks
 snapshots_off               why the ranks take no snapshots, written by the controller after an OOM kill
 jit/                        just-in-time checkpoints and stored snapshots (unless --jit-dir is given)
 diverged/                   the states of two replicas with different weights (train/recovery/diverged_states.py)
@@ -72,6 +73,7 @@ class RunPaths:
         self.peers = self.root / "peers"
         self.stop = self.root / "stop"
         self.save = self.root / "save"
+        self.rollback = self.root / "rollback.json"
         self.chain = self.root / "chain.json"
         self.again = self.root / "again.json"
         self.skipped = self.root / "skipped.json"

@@ -47,3 +47,19 @@ def set_aside(path: Path, folder: str = SET_ASIDE) -> Path:
     target = path.parent / folder / f"{path.name}.{secrets.token_hex(3)}"
     target.parent.mkdir(exist_ok=True)
     return path.rename(target)
+
+
+def abandoned_folder(path: Path, rollback: str) -> Path:
+    return path.parent / f"abandoned-{rollback}"
+
+
+def abandon(path: Path, rollback: str) -> bool:
+    """Moves a checkpoint aside for the named rollback. Returns False if it is gone, or another process was first."""
+    target = abandoned_folder(path, rollback) / path.name
+    if not os.path.lexists(path) or os.path.lexists(target):
+        return False
+    target.parent.mkdir(exist_ok=True)
+    with contextlib.suppress(FileNotFoundError):
+        path.rename(target)
+        return True
+    return False

@@ -383,6 +383,7 @@ class RankActivity(_Message):
     quorum_id: NotRequired[int]  # the latest of rank 0, once its commits are batched
     optimizer_steps: NotRequired[int]
     report_seconds: NotRequired[float]  # median time between progress reports
+    losses: NotRequired[list[tuple[int, float]]]  # one rank's since the last heartbeat, each with its training step
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
     storage_wait: NotRequired[float]  # the most seconds for which a rank's `rank_packets.Storage` has been busy
     keeper: NotRequired[bool]  # a rank has asked for keepers

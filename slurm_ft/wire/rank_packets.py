@@ -158,6 +158,7 @@ class Progress(_Packet):
     phase: str | None
     step: NotRequired[int | None]
     loss: NotRequired[float | None]
+    update: NotRequired[int | None]  # `progress.update`
     tokens: NotRequired[int | None]
     total_steps: NotRequired[int | None]
     source: NotRequired[str | None]

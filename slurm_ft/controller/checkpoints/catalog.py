@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,8 +14,9 @@ from slurm_ft.controller.checkpoints.retention import Retention
 from slurm_ft.core.checkpoints import Checkpoint, Index
 from slurm_ft.core.events import Event
 from slurm_ft.core.state import RunState
+from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.files import overwrite, write_atomic
+from slurm_ft.util.files import overwrite, read_json, write_atomic
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import NO_ROOM
 
@@ -31,7 +32,7 @@ class CheckpointIndex:
     """The run's checkpoints.
 
     `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all. `flush_events` waits briefly
-    for the event log, and is called in a thread. `spared` returns a checkpoint that must stay even if it is old.
+    for the event log, and is called in a thread. `spared` returns the checkpoints that must stay, however old.
     """
 
     def __init__(
@@ -41,7 +42,7 @@ class CheckpointIndex:
         keep: Callable[[], int],
         note: Callable[[str], None],
         flush_events: Callable[[], object],
-        spared: Callable[[], Checkpoint | None] = lambda: None,
+        spared: Callable[[], Collection[Checkpoint | None]] = tuple,
     ) -> None:
         self._paths = paths
         self._flush_events = flush_events
@@ -51,6 +52,7 @@ class CheckpointIndex:
         self._stale = asyncio.Event()  # the index has changed since the last write of saved.json
         self._published = asyncio.Event()
         self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
+        self._listed_rollbacks = 0
         self._last_resort = ""  # the content with which a full disk was last handled
         self._used = False  # whether this session has changed the index
         self._retention = Retention(paths, self.index, state, keep, note, on_deleted=self._stale.set, spared=spared)
@@ -66,6 +68,21 @@ class CheckpointIndex:
         """Whether `saved.json` lists the newest checkpoint of each owner."""
         newest = {owner: self.index.newest(owner) for owner in self.index.owners}
         return all(item is None or item in self._listed.get(owner, ()) for owner, item in newest.items())
+
+    @property
+    def lists_all_rollbacks(self) -> bool:
+        """Whether `saved.json` keeps the ranks from an abandoned checkpoint, and from skipped data."""
+        return self._listed_rollbacks >= len(self.index.rollbacks)
+
+    async def catch_up_rollbacks(self) -> None:
+        """Has `saved.json` written if an earlier controller may have died between a rollback and that write."""
+        if not self.index.rollbacks:
+            return
+        with contextlib.suppress(RunFolderError):
+            content = await self._writer.do(partial(read_json, self._paths.saved))
+            self._listed_rollbacks = len(content.get("rollbacks", ()))
+        if not self.lists_all_rollbacks:
+            self._stale.set()
 
     async def catch_up(self, recorded: Sequence[Mapping[str, Any]]) -> None:
         """Writes `saved.json` if its `recorded` entries lack the newest checkpoint of the event log.
@@ -111,6 +128,7 @@ class CheckpointIndex:
         """Writes `saved.json`. Returns whether that has succeeded."""
         self._stale.clear()
         listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
+        rollbacks = len(self.index.rollbacks)
         content = json.dumps(self.index.to_json() | {"folder": str(self._paths.root)}, indent=1) + "\n"
         # The next controller rebuilds the index from the event log, and would forget what only this file lists.
         await self._writer.do(self._flush_events)
@@ -120,19 +138,21 @@ class CheckpointIndex:
             log.error("saved.json was not written: %s", error)
             self._stale.set()
             if error.errno in NO_ROOM and content != self._last_resort:
-                await self._write_in_place(content)
+                await self._write_in_place(content, rollbacks)
             return False
         self._listed = listed
+        self._listed_rollbacks = rollbacks
         self._published.set()
         return True
 
-    async def _write_in_place(self, content: str) -> None:
+    async def _write_in_place(self, content: str, rollbacks: int) -> None:
         """Overwrites `saved.json` on a full disk, since the checkpoints may be on another one.
 
         None is deleted meanwhile, because the event log lacks the newest.
         """
         try:
             await self._writer.do(partial(overwrite, self._paths.saved, content))
+            self._listed_rollbacks = rollbacks
         except OSError as error:
             self._note(
                 f"the run folder cannot record the newest checkpoint ({error.strerror}): until there is room, "

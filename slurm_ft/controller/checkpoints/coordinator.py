@@ -15,7 +15,7 @@ from slurm_ft.controller.checkpoints.unverified import UnverifiedCheckpoints
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.core.checkpoints import Checkpoint, Index
-from slurm_ft.core.events import Event
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica
 from slurm_ft.run_folder.event_log import Clock
@@ -44,6 +44,8 @@ class CheckpointCoordinator:
             paths, self._state, self._retention_count, supervisor.note, flush_events, self._spared
         )
         self.unverified = UnverifiedCheckpoints(supervisor, self.catalog.index, weights_equal_at)
+        self.spare: list[Callable[[], Checkpoint | None]] = [self.unverified.newest_verified]
+        """Each returns a checkpoint that retention must spare, if any."""
         self._hung_writes = HungWrites(spec.policy, self.catalog.index, supervisor.record, supervisor.note)
         self.stalled = StalledWrites(spec.policy, self.catalog.index, supervisor, waits_for_quorum)
         self._schedule = Schedule(
@@ -60,7 +62,9 @@ class CheckpointCoordinator:
         return self._collector.defaults
 
     def observe(self, event: Event) -> None:
-        if event.kind in Index.KINDS:
+        if event.kind is Kind.ROLLED_BACK:
+            self.catalog.observe(event)
+        elif event.kind in Index.KINDS:
             self.catalog.observe(event)
             self._collector.observe(event)
             self._schedule.observe(event)
@@ -82,8 +86,8 @@ class CheckpointCoordinator:
         self.stalled.check(self._clock())
         self._schedule.tick(self._state(), self._collector.defaults, self._clock())
 
-    def _spared(self) -> Checkpoint | None:
-        return self.unverified.newest_verified()
+    def _spared(self) -> list[Checkpoint | None]:
+        return [find() for find in self.spare]
 
     def _retention_count(self) -> int:
         return self._keep_saves if self._keep_saves >= 0 else int(self._collector.defaults.get("keep", 0))

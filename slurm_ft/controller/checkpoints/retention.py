@@ -8,6 +8,8 @@ Only checkpoints that this run has reported are deleted. These always stay:
 
 - the final model, the resume point, and a checkpoint that a starting replica may be loading;
 - the newest one whose weights are known not to have diverged (unverified.py);
+- the newest one from before a rise of the loss, also one that may not be known yet (detect/losses.py);
+- the one that a rollback returns to;
 - after a move of the run folder, earlier checkpoints outside it;
 - those that `delete_files` refuses, which the run notes once.
 
@@ -64,7 +66,7 @@ class Retention:
     """Deletes old checkpoints, and takes them out of `index`.
 
     `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all. `on_deleted` is called after
-    each change of the index. `spared` returns a checkpoint that must stay even if it is old.
+    each change of the index. `spared` returns the checkpoints that must stay even if they are old.
     """
 
     def __init__(
@@ -75,7 +77,7 @@ class Retention:
         keep: Callable[[], int],
         note: Callable[[str], None],
         on_deleted: Callable[[], None],
-        spared: Callable[[], Checkpoint | None],
+        spared: Callable[[], Collection[Checkpoint | None]],
     ) -> None:
         self._paths = paths
         self._index = index
@@ -84,7 +86,7 @@ class Retention:
         self._note = note
         self._on_deleted = on_deleted
         self._spared = spared
-        self._overdue: Checkpoint | None = None  # expired, but spared
+        self._overdue: set[Checkpoint] = set()  # expired, but spared
         self._deleter = IOThread("retention")  # deleting a large checkpoint takes long, and must not delay saved.json
         self._partial: dict[tuple[str, ...], Event] = {}  # incomplete writes of a known format, by their files
         self._refused: set[Checkpoint] = set()  # expired, but not safe to delete
@@ -99,7 +101,7 @@ class Retention:
     @property
     def has_released(self) -> bool:
         """Whether an expired checkpoint is no longer spared."""
-        return self._overdue is not None and self._overdue != self._spared()
+        return bool(self._overdue) and not self._overdue.issubset(self._spared())
 
     async def delete_old(self, listed: Mapping[int, Sequence[Checkpoint]]) -> None:
         """Deletes the expired checkpoints among those `listed` in `saved.json`, and what failed writers have left."""
@@ -113,8 +115,8 @@ class Retention:
         abandoned = await self._deleter.do(partial(_without_metadata, self._take_abandoned(active, keep)))
         # The index may have grown during these calls, so what is needed comes from its current state.
         spared = self._spared()
-        self._overdue = spared if spared in old else None
-        old = {checkpoint: owner for checkpoint, owner in old.items() if checkpoint != spared}
+        self._overdue = {checkpoint for checkpoint in old if checkpoint in spared}
+        old = {checkpoint: owner for checkpoint, owner in old.items() if checkpoint not in spared}
         needed = self._needed_paths(old, active)
         candidates = [checkpoint for checkpoint in old if checkpoint not in self._refused] + abandoned
         refused = await self._deleter.do(partial(delete_files, candidates, needed, self._paths.root))

@@ -20,6 +20,7 @@ from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind, get_reason
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.roles import role_of, with_role
+from slurm_ft.core.rollback_state import Rollback
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
 from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
@@ -67,6 +68,10 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             return "slow_host", str(data["what"])
         case Kind.WEIGHTS if data["odd"] and before.divergence is None:
             return "weights_part", str(data["what"])
+        case Kind.LOSS_ROSE:
+            return "loss_rose", str(data["what"])
+        case Kind.ROLLED_BACK:
+            return "rolled_back", f"the run has rolled back {Rollback.of(data).description}"
         case Kind.NOTE if kind := NOTE_KINDS.get(notes.topic(event)):
             return kind, notes.text_of(event)
         case Kind.RUN_ENDED:

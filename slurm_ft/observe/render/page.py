@@ -57,6 +57,8 @@ MAX_TRACEBACK_CHARS = 4000
 """The number of incidents whose traceback is included, and the characters to keep from the end of each."""
 
 
+RESOLVED = ("healed", "finished", "rolled back", "dismissed")
+"""The outcomes of an incident that need no attention."""
 PHASES = {"detected": 1, "relaunched": 2, "joined": 3, "healed": 4, "committed": 5, "progressed": 5,
           "head": 2, "controller": 3, "adopted": 4}  # fmt: skip
 """The shade of each recovery stage in an incident's bar."""
@@ -111,7 +113,8 @@ def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
         at = max(at, seconds)
     duration = incident.recovery_seconds
     has_recovered_in_job = incident.outcome == "healed" and not incident.recovered_in
-    level = {"healed": "good", "finished": "good", "open": "warn", "interrupted": ""}.get(incident.outcome, "bad")
+    levels = {"open": "warn", "interrupted": ""} | dict.fromkeys(RESOLVED, "good")
+    level = levels.get(incident.outcome, "bad")
     outcome = incident.outcome_description + (
         f", {incident.restart_description}" if incident.restart_level and has_recovered_in_job else ""
     )
@@ -188,6 +191,8 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         return _health("bad", "No, it is stalled", status.stalls[0])
     if data.out_of_sync:
         return _health("bad", "No, its replicas are out of sync", status.notes[0])
+    if data.high_loss:
+        return _health("bad", "No, its loss has risen", data.high_loss)
     if state == "STOPPING":
         return _health("warn", "It is being stopped", status.stop)
     age = status.age(now) or 0.0
@@ -206,6 +211,8 @@ def _health_at_end(data: Report, state: str) -> Answer:
     detail = "; ".join(story.outcome_lines(status, why))
     if status.ended == 0 and data.has_diverged:
         return _health("bad", "No, its replicas ended with different weights", status.notes[0])
+    if status.ended == 0 and data.high_loss:
+        return _health("bad", "No, it has ended with a high loss", data.high_loss)
     if status.ended == 0:
         return _health("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
     if status.ended == EXIT_TRY_AGAIN:
@@ -252,7 +259,8 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
     names_replica = last.replica >= 0 and len(data.status.replicas) > 1
     prefix = f"Replica {with_role(last.replica, last.role)}: " if names_replica else ""
     detail = "; ".join(filter(None, (f"{utc_time(last.failed)}: {story.outcome(last)}", story.consequence(last))))
-    level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "warn" if last.needs_job else "bad")
+    levels = {"open": "warn"} | dict.fromkeys(RESOLVED, "")
+    level = levels.get(last.outcome, "warn" if last.needs_job else "bad")
     return Answer(question, text.fit(prefix + story.cause(last), MAX_HEADLINE_WIDTH), detail, level)
 
 

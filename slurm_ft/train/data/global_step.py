@@ -231,6 +231,8 @@ class GlobalStep:
         if self._nonfinite.has_bad_data:
             self._report_skipped()
             return
+        if sync.is_skipped:  # the buffers stay as they were
+            return
         if self._nonfinite.was_in_rank:  # the same data gave a finite gradient on a retry, so the node is at fault
             report_nonfinite(sync.current_step())
         self._buffers.assign(buffers)

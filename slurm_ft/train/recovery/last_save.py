@@ -124,6 +124,15 @@ def _read_index(path: Path) -> Any:
     return json.loads(retry(read_shared, path))
 
 
+def read_index(run: Path) -> Mapping[str, Any]:
+    """Returns the content of `saved.json`, which is empty before the first checkpoint."""
+    try:
+        index: Mapping[str, Any] = _read_index(run / "saved.json")
+    except (FileNotFoundError, NotADirectoryError, ValueError):  # as in `_listed_saves`
+        return {}
+    return index
+
+
 def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
         saves = saved.entries(_read_index(Path(folder, "saved.json")), folder)

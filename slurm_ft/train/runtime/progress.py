@@ -164,6 +164,8 @@ step_reported: Publisher[Callable[[int], None]] = Publisher()
 _phase: str | None = None
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
+update: int | None = None
+"""The training step that `optimizer.steps` is in, counted from 1. Its script may count from 0."""
 
 
 def channel() -> Channel | None:
@@ -228,7 +230,7 @@ def report(
     for name, value in (("step", step), ("loss", loss)):
         if value is not None:
             latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
-    agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
+    agent.send("progress", step=step, loss=loss, update=update, tokens=tokens, phase=phase, total_steps=total_steps)
     is_new_step = latest.get("step") not in (previous_step, 0)
     if is_new_step:
         step_completed.emit()

@@ -20,6 +20,7 @@ from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.candidate import LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate, describe
 from slurm_ft.train.recovery.keeping import Restored
 from slurm_ft.train.recovery.resume import Recovery, Store, newest
+from slurm_ft.train.recovery.rollbacks import Rollbacks
 from slurm_ft.train.runtime import automatic, managers
 from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.stopping import ending, updates
@@ -90,6 +91,8 @@ class Kept:
         self._jit = jit
         self._training = training
         self._digest = digest(sources.signatures())
+        if rollbacks := Rollbacks().count():  # the keeper may hold an abandoned state
+            self._digest += f"-{rollbacks}"
         self._snapshots = SnapshotStore(sources, policy, training, environ, name, self._digest, self.owner)
         self._epochs = Epochs(sources.position)
         self._recovery = Recovery(training)

@@ -5,11 +5,7 @@ The formats are in saves.py (slurm-ft's) and dcp.py (torchtitan's).
 
 from __future__ import annotations
 
-import contextlib
-import logging
 import os
-import sys
-import zlib
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,11 +22,9 @@ from slurm_ft.train.state.shards import local_shard
 from slurm_ft.train.titan import saves, verification
 from slurm_ft.train.titan.dcp import INITIAL_HINT, enabled_checkpointer, is_remote
 from slurm_ft.train.titan.replica import TitanReplica
-from slurm_ft.train.titan.saves import step_folders
+from slurm_ft.train.titan.rollback import TitanRollback
 from slurm_ft.util import lookup
 from slurm_ft.util.debug_log import debug
-
-logger = logging.getLogger(__name__)
 
 INITIAL_WEIGHTS = -1
 """The step that stands for the config's initial weights, if it has any."""
@@ -52,16 +46,16 @@ class _Loaded(NamedTuple):
 class CheckpointLoader:
     """Loads checkpoints into one rank. All ranks of a replica call each method together."""
 
-    def __init__(self, trainer: TitanReplica, rollback: Rollback, conditions: dict[str, str]) -> None:
+    def __init__(self, trainer: TitanReplica, conditions: dict[str, str]) -> None:
         """`conditions` are the data and the settings with which this start trains (verification.py)."""
         self._trainer = trainer
         self._config = trainer.config.checkpointer
         self._info = trainer.info
-        self._rollback = rollback
         self._conditions = conditions
         self._dcp_folder: str = self._config.folder
         if not is_remote(self._dcp_folder):
             self._dcp_folder = os.path.join(trainer.config.dump_folder, self._dcp_folder)
+        self._rollback = TitanRollback(trainer, self._dcp_folder)
         self._rejected: Candidate | None = None
 
     def recovery(self) -> Recovery:
@@ -94,12 +88,11 @@ class CheckpointLoader:
     def _find_newest(self) -> Candidate:
         points = []  # of several checkpoints of one step, the first is loaded
         load_step = self._config.load_step
-        if load_step >= 0:
-            if is_remote(self._dcp_folder):
-                return _checkpoint(load_step)
-            folder = self._rollback.roll_back(load_step, Path(self._dcp_folder))
-            if folder is not None:
-                points.append(_checkpoint(load_step, str(folder)))
+        self._rollback.apply()
+        if load_step >= 0 and is_remote(self._dcp_folder):
+            return _checkpoint(load_step)
+        if load_step > 0 and (folder := self._rollback.folder_of(load_step)):
+            points.append(_checkpoint(load_step, str(folder)))
         last = last_save(self._info.run)
         if last and last.path:
             points.append(_checkpoint(last.step, last.path))
@@ -210,55 +203,3 @@ class CheckpointLoader:
 
 def _has_own_format(folder: Path) -> bool:
     return lookup.is_dir(folder) and not lookup.exists(folder / ".metadata")
-
-
-class Rollback:
-    """Applies `checkpoint.load_step` and `checkpoint.exclude_from_loading` once, and not in each restart.
-
-    Restarts and requeues repeat the command line. So these options apply only to the checkpoints that are older than
-    the command line's first start, which is the time of a marker file.
-    """
-
-    def __init__(self, trainer: TitanReplica) -> None:
-        config = trainer.config.checkpointer
-        self._trainer = trainer
-        command = repr((sys.argv[1:], config.load_step, config.exclude_from_loading))
-        self._marker = trainer.info.titan_folder / "commands" / f"{zlib.crc32(command.encode()):08x}"
-        if config.load_step >= 0 or config.exclude_from_loading:
-            self._marker.parent.mkdir(parents=True, exist_ok=True)
-            with contextlib.suppress(FileExistsError):
-                self._marker.touch(exist_ok=False)
-
-    def predates_command(self, checkpoint: Path) -> bool:
-        """Returns whether the checkpoint is older than this command line's first start."""
-        try:
-            return checkpoint.stat().st_mtime <= self._marker.stat().st_mtime
-        except FileNotFoundError:
-            return True
-
-    def roll_back(self, step: int, dcp_folder: Path) -> Path | None:
-        """Sets aside what earlier commands wrote after `step`, because resuming and retention would prefer it.
-
-        Returns the checkpoint of `step`, unless that is 0 or retention has deleted it since. Raises UsageError if it
-        has never existed.
-        """
-        checkpoints = step_folders(self._trainer.info.titan_folder / "saves") | step_folders(dcp_folder)
-        if step not in checkpoints.values() and all(map(self.predates_command, checkpoints)):
-            hint = f"there are checkpoints of the steps {sorted(set(checkpoints.values()))}"
-            raise UsageError(f"checkpoint.load_step: there is no checkpoint of step {step}", hint)
-        models = step_folders(Path(self._trainer.config.dump_folder, "final"))  # which `export` would prefer too
-        for folder, its_step in (checkpoints | models).items():
-            if its_step > step and self.predates_command(folder):
-                self._set_aside(folder, step)
-        if step > 0:
-            for folder, its_step in checkpoints.items():
-                if its_step == step:
-                    return folder
-        return None
-
-    def _set_aside(self, folder: Path, step: int) -> None:
-        aside = folder.parent / f"abandoned-{self._marker.name}"
-        aside.mkdir(exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):  # another replica was first
-            moved = folder.rename(aside / folder.name)
-            logger.warning("rolling back to step %d: moved %s", step, moved)

@@ -154,13 +154,13 @@ class LocalStep:
         trainer = self._trainer
         self.begin(may_replay=True)
         self.compute(self._read_together(batches), trainer.gradient_accumulation_steps)
-        has_mismatch = self.replay.has_mismatch
-        if not has_mismatch and self.is_finite():
+        is_void = self.replay.has_mismatch or trainer.is_skipped
+        if not is_void and self.is_finite():
             self.streak.reset()
             self.apply()
             return
         self.discard()
-        if not has_mismatch and self.has_finite_weights():  # otherwise the next sync step reports and repairs them
+        if not is_void and self.has_finite_weights():  # otherwise the next sync step reports and repairs them
             self.count_nonfinite()
         if self.streak.length >= trainer.interval and trainer.manager is not None:
             trainer.manager.contributes = False

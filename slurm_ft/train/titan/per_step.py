@@ -146,6 +146,9 @@ class PerStep:
     def _update(self, tally: Tally) -> None:
         """Applies the average of a committed step, if any member has contributed to it."""
         self._workload.members.record_commit()
+        if self._trainer.is_skipped:
+            self._local.discard()
+            return
         self._workload.conclude(tally)
         if tally.weight:
             self._averager.drop_unused(tally.users)

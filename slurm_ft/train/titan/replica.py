@@ -24,6 +24,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.torch_internals import fsdp_unit_parameters
 from slurm_ft.train.patches.torchft_internals import SyncView
+from slurm_ft.train.recovery.rollbacks import Rollbacks
 from slurm_ft.train.runtime.communication.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -166,6 +167,7 @@ class TitanReplica(upstream.Trainer):
         self.dataloader.plan_start = 0, 0, self.step_tokens
 
     def on_process_group(self) -> None:
+        self.rollbacks = Rollbacks()
         self.ft_manager = self.config.fault_tolerance.build()
         self.group = new_group(STORAGE_TIMEOUT)
         self.group.barrier()  # connects before any quorum, whose abort closes the connections that opened with it
@@ -244,6 +246,11 @@ class TitanReplica(upstream.Trainer):
     def all_have_data(self) -> bool:
         """Whether no replica sits out this step. Without a backlog, each has confirmed that in the last commit."""
         return upstream.repeats(self.config.dataloader) or not self.dataloader.backlog
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a rollback has left the data of this step out, so that it makes no update."""
+        return self.rollbacks.skips(self.step)
 
     def is_idle(self) -> bool:
         """Returns whether this replica sits out a step, because the last batches of the data are with its peers."""

@@ -9,8 +9,10 @@ import enum
 import json
 import logging
 import time
+from pathlib import Path
 from typing import NamedTuple
 
+from slurm_ft.train.recovery.rollbacks import Rollbacks
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.session import session_id
@@ -116,12 +118,18 @@ def mark_finished(info: RankInfo, steps: int) -> None:
     if info.run is None or info.rank != 0:
         return
     file = info.titan_folder / "finished.json"
-    marker = {"steps": steps, "replica": info.replica, "session": session_id(info.run)}
+    marker = {"steps": steps, "replica": info.replica, "session": _training_id(info.run)}
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         write_json(file, marker)
     except OSError as error:
         logger.warning("cannot write the completion marker %s: %s", file, error.strerror or error)
+
+
+def _training_id(run: Path) -> str:
+    """Names this session and its rollbacks, one of which may have overtaken the end of the training."""
+    rollbacks = Rollbacks().count()
+    return f"{session_id(run)}-{rollbacks}" if rollbacks else session_id(run)
 
 
 def is_finished(info: RankInfo, steps: int) -> bool:
@@ -133,6 +141,6 @@ def is_finished(info: RankInfo, steps: int) -> bool:
         return False
     try:
         marker = json.loads(read_shared(info.titan_folder / "finished.json"))
-        return bool(marker["steps"] >= steps and marker["session"] == session_id(info.run))
+        return bool(marker["steps"] >= steps and marker["session"] == _training_id(info.run))
     except (OSError, ValueError, KeyError, TypeError):
         return False

@@ -106,6 +106,7 @@ class Trainer(TitanReplica):
         self._reports = Reports(self, self._late_start)
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
+            self.manager.register_state_dict_fn("rollbacks", self.rollbacks.require_same, self.rollbacks.count)
             ManagerView(self.manager).transport.frozen_tensors = self.state.frozen_shards
             engine = self.engine
             self.manager.attach(

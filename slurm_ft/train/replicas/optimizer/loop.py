@@ -28,9 +28,10 @@ from slurm_ft.train.replicas.optimizer.data_order import DataOrderCheck
 from slurm_ft.train.replicas.optimizer.partial_states import is_scheduler
 from slurm_ft.train.replicas.optimizer.step import NonFiniteSource, Step
 from slurm_ft.train.replicas.optimizer.unsaved_state import BestFiles, StrayWeights
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import progress, refusal
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.rng import seed_all
 from slurm_ft.util import lookup
 from slurm_ft.util.storage import retry
@@ -115,6 +116,7 @@ class Loop:
         try:
             yield from self._remaining_steps(best_files)
         finally:
+            progress.update = None
             best_files.end()
         self._optimizer.save(final=True)
 
@@ -129,6 +131,7 @@ class Loop:
         if not has_own_saves:
             optimizer = self._optimizer
             on_save_by_default(lambda step: optimizer.save(blocking=False), DEFAULT_INTERVAL, KEPT_CHECKPOINTS)
+        self._refuse_abandoned_state()
         self._refuse_old_result(folder)
         self._watch_schedule()
         if sync.state.ended_total != self._total:  # the user has extended the training
@@ -157,7 +160,12 @@ class Loop:
             # A checkpoint in the middle of the body would miss its rest, such as a scheduler's step.
             with saver.runner.postponing() if saver else contextlib.nullcontext():
                 sync.begin_iteration()
+                progress.update = step + 1
+                buffers = StepBuffers(sync.state.model) if sync.is_skipped else None
                 yield step
+                has_jumped = sync.current_step() > step + 1  # to a peer's buffers
+                if buffers is not None and not has_jumped and not sync.global_batch:
+                    buffers.assign(buffers.before)
 
             self._end_iteration(step, votes)
 
@@ -170,6 +178,15 @@ class Loop:
             return
         if not retry(read_submission, RunPaths(self._run)).force_resume:
             sync.state.rates.watch_resume(sync.manager.current_step())
+
+    def _refuse_abandoned_state(self) -> None:
+        sync = self._optimizer.sync
+        step = sync.manager.current_step()
+        if sync.state.rollbacks.have_abandoned(step, sync.state.loaded_rollbacks):
+            refusal.refuse(
+                f"the script has loaded a state of step {step} from before a rollback, which that would undo",
+                "load `last_save().path`, or move the script's later checkpoints away",
+            )
 
     def _refuse_old_result(self, folder: CheckpointFolder) -> None:
         """Ends the run if there is nothing to train, and the loaded model would pass for the result of this script."""

@@ -245,7 +245,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             self._step_reads.on_commit()
             self._check_schedule()
             self._check_accumulation()
-        if self.sync.applies:
+        if self.sync.applies and not self.sync.is_skipped:
             self.sync.check_averaged()
             may_discard_gradients = isinstance(self.sync, SyncStep) or self.sync.global_batch
             if may_discard_gradients:

@@ -12,6 +12,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.recovery.conditions import Conditions
+from slurm_ft.train.recovery.rollbacks import Rollbacks
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.collectives import checksum
 from slurm_ft.train.replicas.optimizer import json_values
@@ -43,6 +44,7 @@ class ReplicatedState(TrainingState):
         buffers: Set while a GlobalBatchLoader computes a step.
         ended_total: In a final model, the total of the `optimizer.steps` that has ended with it, maybe by a `break`.
         was_loaded: Whether it has come from a checkpoint.
+        loaded_rollbacks: How many of the run's `rollbacks` preceded the state that was loaded.
         is_checked: False if the training began with a release that lacked the refusals of gradient_order.py and
             unsaved_state.py. They must not strand it.
     """
@@ -65,6 +67,8 @@ class ReplicatedState(TrainingState):
         self.buffers: StepBuffers | None = None
         self.ended_total: int | None = None
         self.was_loaded = False
+        self.rollbacks = Rollbacks()
+        self.loaded_rollbacks = self.rollbacks.count()
         self._received: State = {}  # the `positions` of the peer that has healed this rank
         self._waiting_dicts: State = {}  # see `load_dicts`
         self._small_entries = SmallEntries()
@@ -172,6 +176,7 @@ class ReplicatedState(TrainingState):
             "schedulers": self.schedulers.state_dict(),
             "rates": self.rates.state_dict(),
             "ended_total": self.ended_total,
+            "rollbacks": self.rollbacks.count(),
         }
 
     def encoded_dicts(self) -> State:
@@ -198,6 +203,7 @@ class ReplicatedState(TrainingState):
     def load_loop_state(self, state: State) -> None:
         self.data = state.get("data", {})
         self.ended_total = state.get("ended_total")
+        self.loaded_rollbacks = state.get("rollbacks", 0)
         self._rollback = None
         self.is_checked = state.get("is_checked", False)
         self.loss_scale.load_state_dict(state.get("scaler", {}))
@@ -229,6 +235,7 @@ class ReplicatedState(TrainingState):
 
     def load_from_peer(self, state: State) -> None:
         """Loads the result of a peer's `for_peer`."""
+        self.rollbacks.require_same(state["loop"].get("rollbacks", 0))
         self.schedulers.begin_training()
         self.load_weights(state["model"])
         self.module_state.load(state["modules"])

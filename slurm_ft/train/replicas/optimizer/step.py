@@ -89,6 +89,12 @@ class Step(abc.ABC):
         """Whether the gradients of this step are final, and only the optimizer's step is missing."""
         return self.phase in (StepPhase.COMMITTED, StepPhase.FAILED)
 
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a rollback has left the data of this step out, so that it makes no update."""
+        rollbacks = self.state.rollbacks
+        return bool(rollbacks.all) and rollbacks.skips(self.current_step() + 1)
+
     def active_preview(self) -> Preview | None:
         """Returns the preview while it is ahead of this rank's state. Loading a checkpoint may overtake it."""
         if self.preview is not None and self.preview.step > self.manager.current_step():

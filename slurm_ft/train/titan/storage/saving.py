@@ -21,7 +21,7 @@ from slurm_ft.train.runtime.stopping import pause
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.titan import saves, verification
 from slurm_ft.train.titan.dcp import enabled_checkpointer
-from slurm_ft.train.titan.loading import CheckpointLoader, Rollback
+from slurm_ft.train.titan.loading import CheckpointLoader
 from slurm_ft.train.titan.replica import TitanReplica
 from slurm_ft.train.titan.storage.final_model import FinalModelSave
 from slurm_ft.train.titan.storage.requests import SaveRequests
@@ -45,9 +45,8 @@ class TitanStorage:
         self._config = trainer.config.checkpointer
         self._info = trainer.info
         self._requests = SaveRequests(trainer)
-        rollback = Rollback(trainer)
         conditions = verification.conditions(trainer)
-        self.loader = CheckpointLoader(trainer, rollback, conditions)
+        self.loader = CheckpointLoader(trainer, conditions)
         self._writer = CheckpointWriter(trainer, conditions)
         self._thread: threading.Thread | None = None
         self.failed_writes = 0

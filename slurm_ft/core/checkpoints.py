@@ -5,7 +5,6 @@ writes.py tracks those that are still being written.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import islice, takewhile, zip_longest
@@ -16,6 +15,7 @@ from slurm_ft.core.migrations import checkpoint_format
 from slurm_ft.core.request_ids import BY_REPLICA, diverged_writers
 from slurm_ft.core.rollback_state import Rollback
 
+NEVER = 2**63
 SHARED = -1
 """The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
 HANDOVER_PREFIX = "final-"
@@ -144,7 +144,7 @@ class Index:
 
     Attributes:
         rollbacks: Those that have taken checkpoints out, the oldest first.
-        first_step: The lowest step that has ever had a checkpoint.
+        first_step: The lowest step that has ever had a checkpoint, or NEVER.
     """
 
     KINDS = (Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED, Kind.ROLLED_BACK)
@@ -152,7 +152,7 @@ class Index:
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.owners: dict[int, dict[str | int, Checkpoint]] = {}
         self.rollbacks: list[Rollback] = []
-        self.first_step = sys.maxsize
+        self.first_step = NEVER
         self._requests: set[str] = set()  # their checkpoints are listed, so their SAVE_ENDED adds nothing
         for event in events:
             self.observe(event)

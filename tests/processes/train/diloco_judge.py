@@ -77,6 +77,7 @@ class Judge:
     Attributes:
         syncs: The committed sync steps.
         dropped: The sync steps whose interval was trained again.
+        skipped: The training steps in which a replica has read its batches, and made no update.
     """
 
     def __init__(self, records, steps, sync_steps):
@@ -92,12 +93,17 @@ class Judge:
         self.offers = {}
         self.syncs = []
         self.dropped = set()
+        self.skipped = set()
         self.largest_difference = 0.0
 
     def replay(self, record):
         number = record["replica"]
         if record["kind"] == "start":
             self.replicas[number] = Replica(number, self.shared[0])
+        elif record["kind"] == "skip":
+            replica = self.replicas[number]
+            replica.local_steps += 1
+            self.skipped.add(replica.syncs * self.interval + replica.local_steps)
         else:
             handlers = {"step": self.train, "quorum": self.enter_quorum, "commit": self.commit, "resume": self.resume}
             handlers[record["kind"]](self.replicas[number], record)

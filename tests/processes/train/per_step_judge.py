@@ -20,8 +20,9 @@ class Judge:
         sequences: For each step, how many sequences it has trained.
     """
 
-    def __init__(self, initial, steps):
+    def __init__(self, initial, steps, skipped):
         self.steps = steps
+        self.skipped = skipped
         self.parameters = {name: tensor.requires_grad_() for name, tensor in titan_records.cloned(initial).items()}
         self.adamw = plain_llama.adamw(self.parameters)
         self.weights = [initial]
@@ -37,6 +38,10 @@ class Judge:
 
     def update(self, record):
         step = record["step"]
+        assert step not in self.skipped, f"step {step} has made an update"
+        while len(self.weights) in self.skipped:
+            self.weights.append(self.weights[-1])
+            self._committed.append(None)
         if step == len(self.weights):
             self._train(step, record["try_id"])
         what = f"replica {record['replica']} after step {step}"
@@ -57,11 +62,11 @@ class Judge:
         self._committed.append(try_id)
 
 
-def replay(folder, steps):
+def replay(folder, steps, skipped=()):
     """Raises AssertionError unless each update in the run folder has the reference's weights. Returns the Judge."""
     torch.set_num_threads(1)
     records = titan_records.read_run(folder)
-    result = Judge(records[0]["weights"], steps)
+    result = Judge(records[0]["weights"], steps, skipped)
     for record in records:
         if record["kind"] == "read":
             result.read(record)

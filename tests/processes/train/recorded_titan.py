@@ -20,6 +20,7 @@ from slurm_ft.train.titan.trainer import Trainer
 
 WRAPPER = "_checkpoint_wrapped_module."
 HAS_ENGINE = upstream.BATCH_UNIT == "tokens"
+POISONED = 27
 
 
 def shard(tensor):
@@ -95,7 +96,9 @@ class PerStepRecorder(Recorder):
 class DiLoCoRecorder(Recorder):
     def __init__(self, trainer):
         super().__init__(trainer)
+        self.trainer = trainer
         self.batches = []
+        self.read_in = 0  # the training step of these batches
         self.has_begun = False
 
     def adamw_digest(self):
@@ -111,7 +114,15 @@ class DiLoCoRecorder(Recorder):
         if has_resumed:
             self.write("resume", syncs=self.manager.current_step(), adamw=self.adamw_digest())
         self.has_begun = True
+        if self.read_in != self.trainer.step:
+            self.end_step()
+        self.read_in = self.trainer.step
         self.batches.append(batch)
+
+    def end_step(self):
+        if self.batches:
+            self.write("skip")
+        self.batches = []
 
     def on_optimizer_step(self, optimizer, *_):
         if optimizer is self.adamw:
@@ -119,9 +130,10 @@ class DiLoCoRecorder(Recorder):
             self.batches = []
         elif isinstance(optimizer, torch.optim.SGD):
             fragment = [self.names[parameter] for group in optimizer.param_groups for parameter in group["params"]]
-            self.write("commit", fragment=fragment, weights=self.weights())
+            self.write("commit", syncs=self.manager.current_step(), fragment=fragment, weights=self.weights())
 
     def on_quorum(self):
+        self.end_step()
         quorum = self.manager.last_quorum  # the Lighthouse's answer
         members = [int(name.partition(":")[0].removeprefix("replica_")) for name in quorum.replica_ids]
         syncs = self.manager.current_step()
@@ -181,6 +193,29 @@ def paced_llama3_8b(seq_len=32):
     schedule.warmup_steps = 2
     schedule.decay_ratio = 0.8
     return recorded(config)
+
+
+def poisoned_llama3_8b(seq_len=32):
+    """The update of step POISONED ruins the model, which then trains slowly."""
+    config = paced_llama3_8b(seq_len)
+    narrow_llama.PAUSE = 0.1
+    train = Trainer.train
+
+    def poison_and_train(trainer):
+        [model] = trainer.engine.model_parts
+        [adamw] = trainer.engine.optim.optimizers
+
+        def poison(*_):
+            if trainer.step == POISONED:
+                model.lm_head.weight.detach().mul_(-100)
+            if trainer.step > POISONED + 20 and model.lm_head.weight.abs().max() > 10:
+                narrow_llama.PAUSE = 5.0
+
+        adamw.register_step_post_hook(poison)
+        train(trainer)
+
+    Trainer.train = poison_and_train
+    return config
 
 
 def slow_llama3_8b(seq_len=32):

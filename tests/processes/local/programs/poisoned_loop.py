@@ -1,8 +1,6 @@
 """A loop over `optimizer.steps` in which one batch ruins the model. `reference` trains the same in plain PyTorch."""
 
 import argparse
-import os
-import signal
 import time
 from pathlib import Path
 
@@ -52,9 +50,19 @@ def reference(skipped, poisoned=(POISONED,)):
     return dict(model.state_dict())
 
 
+def assert_final_model(run_folder, skipped, poisoned=(POISONED,)):
+    from tests.processes.train import titan_records
+
+    expected = {f"model.{name}": tensor for name, tensor in reference(skipped, poisoned).items()}
+    final = titan_records.read_checkpoint(run_folder / "checkpoints" / "final", expected)
+    torch.testing.assert_close(final, expected, rtol=0, atol=1e-12)
+
+
 def train(options):
     from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, StreamLoader, global_rank, report
 
+    while Path(f"down-{global_rank()}").exists():
+        time.sleep(0.02)
     model = Model()
     plain, schedule = optimizer_and_schedule(model)
     optimizer = ReplicatedOptimizer(model, plain, {"schedule": schedule})
@@ -75,9 +83,9 @@ def train(options):
             schedule.step()
         report(step, loss.item())
         time.sleep(0.04)
-        if step == POISONED + 5 and options.freezes == global_rank() and not Path("frozen").exists():
-            Path("frozen").write_text(f"{os.getpid()} {os.getppid()}")
-            os.kill(os.getpid(), signal.SIGSTOP)
+        while step == POISONED + 5 and options.pauses and not Path("go").exists():
+            Path(f"paused-{global_rank()}").touch()
+            time.sleep(0.02)
         while step == STEPS - 5 and loss > RUINED and not Path("finish").exists():  # so that it cannot end unnoticed
             report(step)
             time.sleep(0.1)
@@ -87,5 +95,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--poisoned", type=int, nargs="+", default=[POISONED])
     parser.add_argument("--stream", action="store_true")
-    parser.add_argument("--freezes", type=int, help="the replica that stops after the poisoned step")
+    parser.add_argument("--pauses", action="store_true", help="wait for the file `go` after the poisoned step")
     train(parser.parse_args())

@@ -102,9 +102,13 @@ class ArrayJudge(JobJudge):
         saved = 0
         for session in cluster.sessions:
             with cluster.showing(session):
+                targets = [event.data["step"] for event in cluster.events(Kind.ROLLED_BACK)]
+                saved = min([saved, *targets])
                 steps = [event.data["step"] for event in cluster.events(Kind.COMMIT, committed=True)]
                 assert min(steps, default=saved) >= saved, f"session {session} does not resume from step {saved}"
                 checkpoints = cluster.events(Kind.CHECKPOINT_ENDED, complete=True)
+                rolled_back_at = max((event.t for event in cluster.events(Kind.ROLLED_BACK)), default=0.0)
+                checkpoints = [event for event in checkpoints if event.t > rolled_back_at]
                 saved = max([saved, *(event.data["step"] for event in checkpoints if not event.data.get("final"))])
 
     def _check_bystanders(self):

@@ -35,7 +35,7 @@ from tests.simulations.virtual import programs, stdlib
 from tests.simulations.virtual.distributed import TIMEOUT, Store
 from tests.simulations.virtual.edges import nothing, replacing
 from tests.simulations.virtual.kernel import sleep, this_process
-from tests.simulations.virtual.replicas import backends, lighthouse
+from tests.simulations.virtual.replicas import backends, lighthouse, rollbacks
 from tests.simulations.virtual.replicas.manager_server import ManagerClient, ManagerServer
 from tests.simulations.virtual.sockets import Sockets
 from tests.simulations.virtual.state_edges import _recording
@@ -190,6 +190,7 @@ def torchft_edges(training):
         _use_virtual_sockets(patch, training)
         _save_time(patch)
         patch.setattr("slurm_ft.controller.detect.quorum_waits.MIN_WAIT", training.script.min_wait)
+        patch.setattr("slurm_ft.core.loss_watch.STAY", rollbacks.STAY)
         if not training.script.default_timeouts:
             patch.setattr(nccl, "DEFAULT_SETUP_SECONDS", 60)
         patch.setitem(sys.modules, "torchft", torchft)

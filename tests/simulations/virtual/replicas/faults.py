@@ -13,6 +13,9 @@ class Faults(faults.Faults):
     """
 
     def _inject(self, strike, actor):
+        if strike.kind == "rollback":
+            self.injected += ["rollback"] * self._loop.rollbacks.request()
+            return
         if strike.host == "head":
             strike = strike._replace(host=(self._cluster.heads() or [actor.host])[-1])
         super()._inject(strike, actor)

@@ -49,7 +49,8 @@ class Judge:
     def _holders(self):
         """A replica that has finished binds only its own session."""
         session = self.cluster.sessions[-1]
-        attempts = self.attempts.values()
+        era = self.training.rollbacks.era
+        attempts = [each for each in self.attempts.values() if each.witnesses[0].era == era]
         return [each for each in attempts if not each.has_ended or (each.has_finished and each.session == session)]
 
     def require_exemption(self, violation, candidates, *case):
@@ -95,6 +96,7 @@ class Judge:
         return host in attempt.hosts and host not in reported
 
     def started(self, witness):
+        self.training.rollbacks.follow()
         attempt = self.attempts.setdefault(witness.ranks, Attempt(witness.ranks, self.cluster.sessions[-1]))
         attempt.witnesses.append(witness)
         witness.process.on_exit.append(partial(self._on_exit, attempt, witness.process))
@@ -108,7 +110,8 @@ class Judge:
             return
         attempt.committed_at[new] = self._kernel.now
         self._kernel.trace(f"{attempt} commits {new}")
-        for holder in self._holders:
+        is_void = self.training.rollbacks.is_abandoned(new)
+        for holder in () if is_void else self._holders:
             held = holder.state
             if held.step >= new.step and not held.includes(new) and self.overruled.isdisjoint({held, new}):
                 older, newer = sorted([holder, attempt], key=lambda each: each.state.at(new.step).quorum.at)
@@ -266,6 +269,8 @@ class Judge:
         assert not findings, f"the weights are taken for different: {findings[0].data}"
 
     def check_end(self, code):
+        rollbacks = self.training.rollbacks
+        rollbacks.check_end(code)
         self._check_comparisons()
         self._check_silent_link(code)
         self._check_wait_for_hang()
@@ -273,6 +278,8 @@ class Judge:
         self._check_healthy_run(code)
         for attempt, lost_steps in self._dropped:
             if attempt.was_killed or self._has_lost_to_rival(attempt.state):  # a kill may follow its first exit
+                continue
+            if rollbacks.is_abandoned(attempt.state) or rollbacks.has_ended(attempt):
                 continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
             with self.cluster.showing(attempt.session):
@@ -298,6 +305,8 @@ class Judge:
         """Returns whether the faults are a reason for this exit code."""
         if self.training.script.is_shared and code == EXIT_TRY_AGAIN:  # array_judge.py checks why no job is left
             return True
+        if self.training.script.poisoned and "the loss has risen" in self._last_line:
+            return "the training has ended" in self._last_line or self.training.rollbacks.era > 0
         kinds = {fault.kind for fault in self.faults}
         has_dead_link = any("link" in kind for kind in kinds)
         if (

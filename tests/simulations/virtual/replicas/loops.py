@@ -259,6 +259,7 @@ class TitanLoop(Loop):
             gradient_accumulation_steps=1,
             all_have_data=True,
             is_idle=lambda: False,
+            is_skipped=False,
         )
         local_step = SimpleNamespace(
             begin=lambda may_replay: self._discard(),

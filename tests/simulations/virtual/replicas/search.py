@@ -5,7 +5,8 @@
 It prints each violation (judge.py) with its seed, and exits with 1 if there is one. It also counts the runs that have
 needed each exemption (exemptions.py). To see what has happened in a run, pass its seed, the count 1 and --story.
 Seeds from 1,000,000 to 1,999,999 also draw jobs that join and leave (jobs.py, job_judge.py). Those from 2,000,000 to
-2,999,999 draw a job array that shares the run (arrays.py, array_judge.py).
+2,999,999 draw a job array that shares the run (arrays.py, array_judge.py). Those from 3,000,000 to 3,999,999 draw any
+of the three kinds, and roll it back (rollbacks.py).
 """
 
 import argparse
@@ -29,6 +30,7 @@ from tests.simulations.virtual.replicas.training import FOR_GOOD, OUTAGE_TIMEOUT
 
 SEEDS_WITH_JOBS = range(1_000_000, 2_000_000)
 SEEDS_WITH_ARRAYS = range(2_000_000, 3_000_000)
+SEEDS_WITH_ROLLBACKS = range(3_000_000, 4_000_000)
 MAX_ARRAY_NODES = 8
 HANG_PERIOD = 7
 LINK_PERIOD = 17
@@ -66,6 +68,8 @@ def plan_of(seed):
         return with_jobs(seed, plan)
     if seed in SEEDS_WITH_ARRAYS:
         return with_array(seed, plan)
+    if seed in SEEDS_WITH_ROLLBACKS:
+        return with_rollbacks(seed, plan)
     if seed % HANG_PERIOD == 0:
         return with_hangs(seed, plan)
     if seed % LINK_PERIOD == 0:
@@ -310,6 +314,29 @@ def _draw_strike_in_array(rng, script):
     return strike
 
 
+def with_rollbacks(seed, plan):
+    """Returns a training that the user rolls back at any moment, or whose loss rises. Faults gather around that."""
+    rng = random.Random(f"rollbacks {seed}")
+    script = replace(plan.script, loop="optimizer", fragments=1, delay=0, save_every=rng.choice([2, 3, 5]))
+    script = replace(script, steps=rng.choice([9, 12, 20]), step_seconds=rng.choice([0.5, 1.5]))
+    plan = Plan(replace(script, rolls_back=True), plan.strikes)
+    script, strikes = rng.choice([plan, plan, with_jobs(seed, plan), with_array(seed, plan)])
+    if rng.random() < 0.4:
+        script = replace(script, steps=max(script.steps, 20), poisoned=rng.randint(6, 12))
+        strikes = [strike._replace(anchor=f"begins step {script.poisoned + rng.randint(1, 6)}") for strike in strikes]
+        return Plan(script, strikes[:1] + [strike._replace(anchor="") for strike in strikes[1:]])
+    moments = [f"begins step {rng.randint(2, script.steps)}", "writes a checkpoint", "is being healed"]
+    moments += [f"votes on step {script.steps}", "writes the final model", "has written the final model"]
+    request = Strike("rollback", rng.choices(moments, [6, 2, 1, 1, 1, 1])[0], rng.randrange(20))
+    if strikes and rng.random() < 0.5:  # it follows the first fault
+        strikes = [strikes[0], request._replace(anchor=""), *strikes[1:]]
+    else:
+        strikes = [request, *(strike._replace(anchor=rng.choice(["", "", "resumes"])) for strike in strikes)]
+    if rng.random() < 0.3:
+        strikes.append(request._replace(anchor=rng.choice(["", "resumes", request.anchor])))
+    return Plan(script, strikes)
+
+
 def draw_faults(seed):
     """Returns a plan with fast steps, whose faults gather around one of them."""
     rng = random.Random(seed)
@@ -367,6 +394,7 @@ def play(seed, plan, tells_story=False):
         job_judge = ArrayJudge(training) if plan.script.is_shared else JobJudge(training)
         while cluster.slurm.state == "RUNNING":
             cluster.wait(1.0)
+            training.rollbacks.follow()
             training.judge.check_progress()
             job_judge.check_progress()
         training.code = cluster.ended()

@@ -38,6 +38,7 @@ from tests.simulations.virtual.replicas.jobs import Visit
 from tests.simulations.virtual.replicas.judge import Judge
 from tests.simulations.virtual.replicas.links import Links, Ranks
 from tests.simulations.virtual.replicas.loops import LOOPS
+from tests.simulations.virtual.replicas.rollbacks import RollbackJudge
 from tests.simulations.virtual.replicas.witness import Reference
 from tests.simulations.virtual.sockets import Socket
 from tests.simulations.virtual.state_edges import Hardware, state_edges
@@ -116,6 +117,8 @@ class Script:
         visits: The jobs that join the run.
         is_shared: Whether the `visits` are the tasks of a job array, and no job owns the run. All replicas are vacant.
         time_limit: That of those tasks.
+        rolls_back: Whether the run may be rolled back. The loop must be "optimizer".
+        poisoned: The step whose update makes the loss rise, so that the run rolls back by itself, or 0.
     """
 
     replicas: int = 3
@@ -159,6 +162,8 @@ class Script:
     visits: tuple[Visit, ...] = ()
     is_shared: bool = False
     time_limit: int | None = None
+    rolls_back: bool = False
+    poisoned: int = 0
 
     @property
     def has_own_manager(self):
@@ -195,6 +200,8 @@ class Script:
             policy = replace(policy, save_within=self.save_within, save_within_given=True)
         if self.is_shared:
             policy = replace(policy, jobs=len(self.visits), varying_batch=True)
+        if self.poisoned:
+            policy = replace(policy, max_rollbacks=1)
         return RunSpec("story", replica, self.replicas, self.spares, policy=policy)
 
 
@@ -230,6 +237,7 @@ class Training:
         self.bad_mounts = []  # each as the kind of fault and its node
         self.reference = Reference(script)
         self.judge = Judge(self)
+        self.rollbacks = RollbackJudge(self)
         self.delayed = {}  # the ranks that have taken each delay
         self._groups = {}  # by replica and attempt
 
@@ -290,6 +298,8 @@ class Training:
             loop.resume(last.path)
         pause("resumes")
         loop.begin()
+        if script.rolls_back and ranks.rank() == 0:
+            progress.send("loop", has_left=False)
         signals = []
         if script.on_sigterm:
             signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
@@ -301,7 +311,8 @@ class Training:
                 loop.witness.check_weights(loop.weights())
                 loop.corrupt_if_due()
             if committed or script.reports_failed_steps:
-                progress.report(step=loop.current_step(), total_steps=script.steps if script.reports_total else None)
+                loss = self.rollbacks.loss_of(loop.witness.state) if script.poisoned else None
+                progress.report(loop.current_step(), loss, total_steps=script.steps if script.reports_total else None)
             if committed and any(delay.ends_loop for delay in self.delay(loop.current_step())):
                 break
             if signals:

@@ -34,6 +34,7 @@ class Reference:
         self.origins = {}  # the replica and the training step that have computed them
         self.committed_origins = {}  # by the ranks of a replica, and by quorum
         self.states = []  # which a heal names by their index
+        self.skipped = set()  # the states whose step has made no update, because of a rollback
         self._script = script
 
     def synchronized_in(self, step):
@@ -47,7 +48,7 @@ class Reference:
             return [0.0] * PARAMETERS, [0.0] * PARAMETERS
         weights, momenta = self.values(state.parent, rank)
         works = [term.work for term in self.terms[state.quorum, rank].values() if term.work]
-        has_update = works or self._script.has_intervals
+        has_update = (works or self._script.has_intervals) and state not in self.skipped
         for index in self.synchronized_in(state.step) if has_update else ():
             average = sum(work[index] for work in works) / max(len(works), 1)
             momenta[index] = MOMENTUM * momenta[index] + average
@@ -67,6 +68,7 @@ class Witness:
         self.ranks = ranks
         self.manager = None
         self.state = UNTRAINED
+        self.era = training.rollbacks.era
         self.has_left = False
         self.is_interrupted = False  # its script ends with code 0 before the training does
         self.votes = []
@@ -154,6 +156,7 @@ class Witness:
         self.state = State(step + 1, quorum, self.state)
         origin = self._reference.committed_origins.setdefault((self.ranks, quorum), self.inner_origin)
         self.require(origin == self.inner_origin, "commits with the inner state of another donor than its other ranks")
+        self._training.rollbacks.committed(self)
         self._training.judge.committed(self)
 
     # Values

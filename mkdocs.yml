@@ -40,6 +40,7 @@ nav:
       - submitit.md
       - checkpoints.md
       - restarts.md
+      - rollback.md
       - monitoring.md
       - troubleshooting.md
       - gpus.md

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
@@ -16,6 +16,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.known_errors import STORAGE
 from slurm_ft.core.replica_transitions import TRANSITIONS
 from slurm_ft.core.restart_levels import used
+from slurm_ft.core.rollback_state import Rollback
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Outage, Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe
@@ -55,6 +56,9 @@ DATA: dict[Kind, dict[str, Any]] = {
     K.JOB_WITHDRAWN: {"job_id": "7"},
     K.SUBMISSION_FAILED: {"why": "sbatch has failed"},
     K.SUBMISSION_LIMIT: {"reached": True},
+    K.LOSS_ROSE: {"first": 44, "last": 64, "level": 1.0, "limit": 2.0, "loss": 9.0},
+    K.ROLLBACK_STARTED: asdict(Rollback("r", 40, 44)),
+    K.ROLLED_BACK: asdict(Rollback("r", 40, 44)),
     K.RUN_ENDED: {"code": 0},
     K.STOP_REQUESTED: {"why": "stop", "code": 143},
     K.RUN_STARTED: {"replicas": [["a"]], "ranks_per_host": 1},

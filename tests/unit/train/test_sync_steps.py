@@ -229,7 +229,8 @@ def test_only_rank_0_pauses_for_a_move_and_only_after_a_commit(manager, monkeypa
 def test_the_loop_of_steps_can_pause_before_each_iteration_but_not_after_the_last():
     loop = Mock(_total=2, _seed=None)
     sync = loop._optimizer.sync
-    sync.current_step.side_effect = range(3)
+    sync.is_skipped = False
+    sync.current_step.side_effect = lambda: sync.begin_iteration.call_count
 
     assert [sync.begin_iteration.call_count for _ in Loop._remaining_steps(loop, Mock())] == [1, 2]
     assert sync.begin_iteration.call_count == 2

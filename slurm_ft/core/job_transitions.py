@@ -64,9 +64,10 @@ def _left(state: RunState, event: Event) -> RunState:
     job = state.jobs.get(str(event.data["job"]))
     if job is None:
         return state
-    for replica in state.replicas:
-        if state.job_of(replica) is job:  # it was given up
-            state = _release_nodes(state, replica, event.t)
+    ended = [replica for replica in state.replicas if state.job_of(replica) is job]
+    for replica in ended:
+        state = _release_nodes(state, replica, event.t)
+    job = state.jobs[job.id]
     hosts = [host for host, owner in state.host_jobs.items() if owner == job.id]
     return _with_job(_forget_nodes(state, hosts), replace(job, left=event.t))
 

@@ -6,11 +6,13 @@ import pytest
 
 from slurm_ft.core import job_decisions
 from slurm_ft.core.actions import BeginLeave
-from slurm_ft.core.events import Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.job_state import Departure, LeaveCause
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
+from slurm_ft.core.transitions import observe
+from tests.support.joined_world import JoinedWorld
 from tests.support.world import World
 
 
@@ -292,3 +294,14 @@ def test_only_a_job_whose_replica_has_committed_counts_as_having_trained():
     world.exit(1)
     assert job(world, "a").has_trained
     assert not job(world, "b").has_trained
+
+
+def test_all_replicas_of_a_job_that_has_left_are_without_nodes():
+    world = JoinedWorld(own=1, vacant=2)
+    world.offer("7", "x", "y")
+    world.heal(1)
+    world.heal(2)
+    world.train(3)
+    state = observe(world.supervisor.state, Event(world.now, Kind.JOB_LEFT, None, {"job": "stay-7"}))
+    assert [replica.is_vacant for replica in state.replicas] == [False, True, True]
+    assert state.jobs["stay-7"].has_trained

@@ -69,9 +69,8 @@ class ArrayJudge(JobJudge):
     def _has_cause_to_end(self, job):
         is_wanted = self._training.queue.endings.get(job) in FINAL_ENDINGS
         has_lost_script_node = job.script is not None and bool(job.hosts) and job.script.host not in job.hosts
-        has_heir = (
-            has_lost_script_node and job.state != "TIMEOUT" and self._training.queue.endings.get(job) != "kill job"
-        )
+        was_ended_by_kill = self._training.queue.endings.get(job) in ("kill job", "kill join")
+        has_heir = has_lost_script_node and job.state != "TIMEOUT" and not was_ended_by_kill
         was_killed = self._judge.has_killed(job.script) and not has_heir
         was_cut_off = job.state == "TIMEOUT" and job.script.host in self._nodes_of("cut", "freeze node")
         return is_wanted or was_killed or was_cut_off or self._has_given_up(job)

@@ -293,6 +293,16 @@ class Controller:
         majority = 0 if self._is_one_machine else self._agent_count // 2 + 1  # one machine cannot be partitioned
         policy = self._spec.policy
         held_back = HeldBack(policy, self.supervisor, self.training, self._hangs, self.stopper.save, self._clock)
+        self._final_saves = FinalSaves(
+            policy,
+            self.supervisor,
+            self.agents,
+            self.training,
+            self._hangs,
+            self._clock,
+            self.stopper.fail,
+            self.checkpoints.stalled.replicas,
+        )
         self.dispatcher = Dispatcher(
             policy=policy,
             supervisor=self.supervisor,
@@ -306,16 +316,7 @@ class Controller:
             deputy=self.deputy,
             jobs=self.jobs,
             confirmations=Confirmations(self.agents, self.lease, majority, held_back),
-            final_saves=FinalSaves(
-                policy,
-                self.supervisor,
-                self.agents,
-                self.training,
-                self._hangs,
-                self._clock,
-                self.stopper.fail,
-                self.checkpoints.stalled.replicas,
-            ),
+            final_saves=self._final_saves,
             training=self.training,
             failures=self.failures,
             survivors=self.survivors,
@@ -373,6 +374,7 @@ class Controller:
             self.failures.votes.observe,
             self.failures.divergence.observe,
             self.losses.observe,
+            self._final_saves.observe,
             lambda event: self.notifier.observe(event, self.supervisor.state, self.recorder.job_id),
         ]
 

@@ -61,7 +61,7 @@ class Rollbacks:
     def hold_reason(self) -> str | None:
         """Returns why no rank may start now, if so."""
         if self._state.rollback is not None or not self.catalog.lists_all_rollbacks:
-            return "the checkpoints are being rolled back"
+            return "the rollback has yet to be recorded in the run folder"
         return None
 
     def target(self) -> Checkpoint | None:
@@ -107,6 +107,9 @@ class Rollbacks:
             await self.files.do(partial(self.paths.rollback.unlink, missing_ok=True))
             return None
 
+    async def _is_logged(self) -> bool:
+        return await asyncio.to_thread(self.is_logged)
+
     async def _stored(self) -> list[Checkpoint]:
         return await self.files.do(partial(rollback_files.stored, self.catalog.index.of_training()))
 
@@ -116,7 +119,7 @@ class Rollbacks:
         self._waiting = None
         is_done = any(done.id == request.id for done in self.catalog.index.rollbacks)
         if is_done or request.id in self._answered:
-            if self.is_logged():
+            if await self._is_logged():
                 await self.files.do(partial(rollback_files.delete_request, self.paths, request.id))
         elif request.rollback is None:
             self.losses.accept()
@@ -136,6 +139,8 @@ class Rollbacks:
                 self._fail(f"the requested rollback is impossible: {error.message} ({error.hint})")
 
     async def _respond_to(self, rise: LossRise) -> None:
+        if self._state.running and not await self._is_logged():  # on a full disk, the killed ranks could not return
+            return
         stored = await self._stored()
         state = self._state
         index = self.catalog.index
@@ -155,7 +160,7 @@ class Rollbacks:
         rollbacks.check(rollback, self._state, stored)
         if rollbacks.is_too_late(self._state):
             return
-        void_from = rollback.step + 1 if rollback.step else min(rollback.first, self.catalog.index.first_step)
+        void_from = rollbacks.void_from(rollback.step, self._state, self.catalog.index)
         reached = max(self.reached(), *(checkpoint.step for checkpoint in stored), 0)
         self.supervisor.record(Kind.ROLLBACK_STARTED, **asdict(replace(rollback, reached=reached, void_from=void_from)))
 
@@ -167,7 +172,12 @@ class Rollbacks:
 
     async def _finish(self, rollback: Rollback) -> None:
         state = self._state
-        if not rollbacks.have_ranks_ended(state) or state.first_done is not None or not self.is_logged():
+        if not rollbacks.have_ranks_ended(state) or state.first_done is not None or not await self._is_logged():
+            return
+        try:
+            rollbacks.check(rollback, state, await self._stored())  # retention may have been deleting its checkpoint
+        except UsageError as error:
+            self._fail(f"the rollback is impossible: {error.message} ({error.hint})")
             return
         index = self.catalog.index
         name = str(len(index.rollbacks) + 1)
@@ -191,8 +201,10 @@ class Rollbacks:
         if not any(self.clock() - replica.since > ASSUME_PROGRESS_AFTER for replica in training):
             return
         self._has_warned = True
-        why = "" if self.losses.watch.has_losses else "the program has not called slurm_ft.train.report with a loss"
-        if not self._state.can_roll_back:
-            why = "it needs `titan` or optimizer.steps"
-        if why:
-            self.supervisor.record(Kind.NOTE, **notes.rank_warning("max_rollbacks", f"--max-rollbacks is idle: {why}"))
+        if not self.losses.has_losses:
+            self._warn("--max-rollbacks is idle until the program calls slurm_ft.train.report with a loss")
+        elif not self._state.can_roll_back:
+            self._warn("--max-rollbacks needs `titan` or optimizer.steps, so a rise of the loss will end this run")
+
+    def _warn(self, text: str) -> None:
+        self.supervisor.record(Kind.NOTE, **notes.rank_warning("max_rollbacks", text))

@@ -26,7 +26,7 @@ SHARE = 0.25
 
 
 class LossWatch:
-    """Follows the losses of one training, which may come from several replicas and so more than once for a step.
+    """Follows the losses of one replica. With DiLoCo, a bad batch reaches its peers only at the next sync step.
 
     Attributes:
         safe_step: No rise that has yet to be found can concern a checkpoint up to this step. None without a level.
@@ -40,8 +40,8 @@ class LossWatch:
         self.safe_step: int | None = None
 
     @property
-    def has_losses(self) -> bool:
-        return bool(self._window)
+    def last_normal_step(self) -> int:
+        return self._window[-1][0] if self._window else -1
 
     @property
     def is_rising(self) -> bool:
@@ -54,7 +54,8 @@ class LossWatch:
         self._last_step = step
         if rise is None:
             return self._judge(step, loss)
-        self._normal_in_a_row = self._normal_in_a_row + 1 if loss <= rise.limit else 0
+        self._high = [] if loss <= rise.limit else [(step, loss)]
+        self._normal_in_a_row = 0 if self._high else self._normal_in_a_row + 1
         if self._normal_in_a_row < STAY:
             return rise
         self._normal_in_a_row = 0
@@ -72,7 +73,7 @@ class LossWatch:
         self._high.append((step, loss))
         if len(self._high) < STAY:
             return None
-        self._high = []
+        self._high = self._high[-1:]
         assert self.safe_step is not None
         return LossRise(self.safe_step + 1, step, level, limit, loss)
 
@@ -88,17 +89,9 @@ class LossWatch:
         if len(self._window) >= STAY:
             self.safe_step = step - 1
 
-    def pass_over(self, step: int) -> None:
-        """Takes a step that makes no update, so that its data cannot harm the model."""
-        if step <= self._last_step:
-            return
-        self._last_step = step
-        if self.safe_step is not None and not self._high:
-            self.safe_step = step - 1
-
     def restart_at(self, step: int) -> None:
-        """Takes the first step of a replica that has restarted, or begun another training. It repeats the others."""
-        if self._window and step < self._window[0][0]:
+        """Takes the first step after a restart, or of another training. Steps that have a loss are not judged again."""
+        if self._window and step <= self._window[0][0]:
             self.forget()
 
     def go_back(self, step: int) -> None:
@@ -124,5 +117,5 @@ class LossWatch:
 
     def load(self, data: Mapping[str, Any]) -> None:
         self._window.extend((step, loss) for step, loss in data["window"])
-        self._last_step = self._window[-1][0] if self._window else -1
+        self._last_step = self.last_normal_step
         self.safe_step = data["safe_step"]

@@ -50,6 +50,13 @@ def first_step(step: int, state: RunState) -> int:
     return max(step + 1, state.loss_rise.first if state.loss_rise else 0)
 
 
+def void_from(step: int, state: RunState, index: Index) -> int:
+    """Returns the first step whose checkpoints a rollback abandons. The run may have begun with one of any step."""
+    if step:
+        return step + 1
+    return min(index.first_step, state.loss_rise.first) if state.loss_rise else index.first_step
+
+
 def automatic(id: str, state: RunState, index: Index, stored: Sequence[Checkpoint]) -> Rollback:
     """Returns the rollback that skips all steps from the start of the rise to its detection. Raises UsageError."""
     rise = state.loss_rise

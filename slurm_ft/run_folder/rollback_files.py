@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
@@ -49,7 +49,17 @@ def stored(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
 
 def _is_stored(checkpoint: Checkpoint) -> bool:
     path = checkpoint.absolute_path or checkpoint.path
-    return "://" in path or (bool(path) and lookup.exists(refreshed(Path(path))))
+    witness = Path(path, ".metadata") if checkpoint.dcp else Path(path)  # the script's files may keep the directory
+    return "://" in path or (bool(path) and lookup.exists(refreshed(witness)))
+
+
+def _files_of(checkpoints: Iterable[Checkpoint]) -> set[Path]:
+    """Without retention, a checkpoint lists no files. Only a known format then shows that its path is its own."""
+    files: set[Path] = set()
+    for checkpoint in checkpoints:
+        own_path = (checkpoint.absolute_path or checkpoint.path,) if checkpoint.format else ()
+        files.update(map(Path, checkpoint.files or own_path))
+    return files
 
 
 def abandon(checkpoints: Sequence[Checkpoint], step: int, name: str, run: Path) -> list[Path]:
@@ -57,9 +67,9 @@ def abandon(checkpoints: Sequence[Checkpoint], step: int, name: str, run: Path) 
 
     A path stays if it contains the run folder or is part of an earlier checkpoint.
     """
-    needed = {Path(file) for checkpoint in checkpoints if checkpoint.step <= step for file in checkpoint.files}
+    needed = _files_of(checkpoint for checkpoint in checkpoints if checkpoint.step <= step)
     protected = {parent for path in (*needed, run, Path(os.path.expanduser("~"))) for parent in (path, *path.parents)}
-    later = {Path(file) for checkpoint in checkpoints if checkpoint.step > step for file in checkpoint.files}
+    later = _files_of(checkpoint for checkpoint in checkpoints if checkpoint.step > step)
     folders = set()
     for path in sorted(later - protected):
         kept_files.abandon(refreshed(path), name)

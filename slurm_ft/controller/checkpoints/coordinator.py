@@ -64,6 +64,7 @@ class CheckpointCoordinator:
     def observe(self, event: Event) -> None:
         if event.kind is Kind.ROLLED_BACK:
             self.catalog.observe(event)
+            self.unverified.forget()
         elif event.kind in Index.KINDS:
             self.catalog.observe(event)
             self._collector.observe(event)

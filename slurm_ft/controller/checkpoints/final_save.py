@@ -369,6 +369,10 @@ class FinalSaves:
     def _state(self) -> RunState:
         return self._supervisor.state
 
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.ROLLED_BACK:  # the training will end again, with saves of the same IDs
+            self._election = _Election(self._outage_timeout, self._clock)
+
     def turn(self, number: int, request: FinalSave, now: float) -> Turn:
         """Handles a replica's call of the final save, and tells it whether to write, wait, leave or fail."""
         is_interrupted = bool(self._state.stop) or self._state.has_sigterm_of_its_job(self._state.replicas[number])

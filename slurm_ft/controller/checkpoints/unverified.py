@@ -35,6 +35,10 @@ class UnverifiedCheckpoints:
         elif data.get("complete") and "sync_steps" in data and not diverged_writers(data["id"]):
             self._writes[data["path"]] = event
 
+    def forget(self) -> None:
+        """Trusts the checkpoints so far like those of an earlier job, because the comparisons start over."""
+        self._writes.clear()
+
     def newest_verified(self) -> Checkpoint | None:
         """Returns the checkpoint that a divergence would leave, or None if no comparison is to be expected."""
         state = self._supervisor.state

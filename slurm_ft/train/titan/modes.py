@@ -56,9 +56,14 @@ class UnreplicatedMode:
     def __init__(self, trainer: TitanReplica, train: TrainStep) -> None:
         self._trainer = trainer
         self._train = train
+        self._skipping = LocalStep(trainer, train) if trainer.rollbacks.all else None  # it patches the trainer
 
     def run_step(self, batches: Iterator[Any]) -> None:
-        if not self._trainer.is_idle():
+        if self._trainer.is_idle():
+            return
+        if self._skipping is not None and self._trainer.is_skipped:
+            self._skipping.train(batches)
+        else:
             self._train(batches)
 
     def on_failed_vote(self) -> None:

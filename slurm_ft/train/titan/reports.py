@@ -33,7 +33,7 @@ class Reports:
         self._late_start = late_start
         self.last_loss: float | None = None
         self._logged_quorum = -1  # of the last `log_checksum`
-        self._counted_quorum = -1  # of the last `report_batches`
+        self._counted_quorum: int | None = None  # of the last `report_batches`
 
     @property
     def has_new_quorum(self) -> bool:

@@ -15,7 +15,9 @@ joined_run = driver.joined_run  # the fixture
 
 
 def start_and_pause(run):
-    run.start(2, f"--replicas 2 --save-every 10 --max-rollbacks 1 -- {sys.executable} {poisoned_loop.__file__} --pauses")
+    run.start(
+        2, f"--replicas 2 --save-every 10 --max-rollbacks 1 -- {sys.executable} {poisoned_loop.__file__} --pauses"
+    )
     run.wait_until(lambda: len(list(run.folder.glob("paused-*"))) == 2)
 
 

@@ -63,16 +63,16 @@ def test_by_default_the_way_back_is_kept_for_a_rollback_on_request(run, loader):
 
 def test_a_finished_run_goes_back_at_its_next_start_and_only_once(run):
     run.finish()
-    assert start(run, "--keep-saves=1").ended()[0] == 0
+    assert start(run).ended()[0] == 0
     result = run.call("rollback", str(run.paths.root), "--skip=45-45")
     assert "next start" in result.stderr
 
-    start(run, "--keep-saves=1", arguments=["--pauses"])
+    start(run, arguments=["--pauses"])
     run.wait_until((run.folder / "paused-0").exists)
     run.call("stop", str(run.paths.root), "--no-wait")
     (run.folder / "go").touch()
     assert run.ended()[0] == 143
-    start(run, "--keep-saves=1", arguments=["--pauses"])
+    start(run, arguments=["--pauses"])
     assert_result(run, [45])
     assert (run.paths.root / "checkpoints" / "abandoned-1" / "final").is_dir()
 

@@ -96,9 +96,7 @@ class PerStepRecorder(Recorder):
 class DiLoCoRecorder(Recorder):
     def __init__(self, trainer):
         super().__init__(trainer)
-        self.trainer = trainer
         self.batches = []
-        self.read_in = 0  # the training step of these batches
         self.has_begun = False
 
     def adamw_digest(self):
@@ -114,26 +112,18 @@ class DiLoCoRecorder(Recorder):
         if has_resumed:
             self.write("resume", syncs=self.manager.current_step(), adamw=self.adamw_digest())
         self.has_begun = True
-        if self.read_in != self.trainer.step:
-            self.end_step()
-        self.read_in = self.trainer.step
         self.batches.append(batch)
-
-    def end_step(self):
-        if self.batches:
-            self.write("skip")
-        self.batches = []
 
     def on_optimizer_step(self, optimizer, *_):
         if optimizer is self.adamw:
-            self.write("step", batches=self.batches, adamw=self.adamw_digest())
+            has_gradients = any(parameter.grad is not None for parameter in self.names)
+            self.write("step" if has_gradients else "skip", batches=self.batches, adamw=self.adamw_digest())
             self.batches = []
         elif isinstance(optimizer, torch.optim.SGD):
             fragment = [self.names[parameter] for group in optimizer.param_groups for parameter in group["params"]]
             self.write("commit", syncs=self.manager.current_step(), fragment=fragment, weights=self.weights())
 
     def on_quorum(self):
-        self.end_step()
         quorum = self.manager.last_quorum  # the Lighthouse's answer
         members = [int(name.partition(":")[0].removeprefix("replica_")) for name in quorum.replica_ids]
         syncs = self.manager.current_step()
@@ -206,7 +196,7 @@ def poisoned_llama3_8b(seq_len=32):
         [adamw] = trainer.engine.optim.optimizers
 
         def poison(*_):
-            if trainer.step == POISONED:
+            if trainer.step == POISONED and model.lm_head.weight.grad is not None:
                 model.lm_head.weight.detach().mul_(-100)
             if trainer.step > POISONED + 20 and model.lm_head.weight.abs().max() > 10:
                 narrow_llama.PAUSE = 5.0

@@ -369,6 +369,8 @@ class Training:
         if ranks.rank() == 0 and not is_revoked:
             self.judge.writes(witness, folder, began)
             Path(folder).mkdir(exist_ok=True)
+            if self.script.rolls_back:
+                Path(folder, ".metadata").touch()
             draft.revoke_earlier()
             self.disk[folder] = witness.state
             self.shards[folder] = shards

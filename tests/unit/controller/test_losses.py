@@ -1,0 +1,86 @@
+"""What the controller makes of the losses of several replicas, and which checkpoint it keeps for them."""
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from slurm_ft.controller.detect.losses import LossMonitor
+from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.rollback_state import Rollback
+from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.transitions import observe
+
+
+class Run:
+    """Two replicas with a checkpoint of every tenth step."""
+
+    def __init__(self):
+        replicas = tuple(Replica(number, (f"node{number}",), 1, state=State.TRAINING, attempt=1) for number in (0, 1))
+        self.state = RunState(replicas, uses_torchft=True)
+        self.index = Index()
+        self.monitor = LossMonitor(self, self.index)
+
+    def record(self, kind, **data):
+        event = Event(0.0, kind, None, data)
+        self.state = observe(self.state, event)
+        if kind in Index.KINDS:
+            self.index.observe(event)
+        self.monitor.observe(event)
+
+    def train(self, first, last, *losses):
+        for step in range(first, last + 1):
+            for replica, loss in zip(self.state.replicas, losses, strict=False):
+                self.monitor.on_heartbeat(replica.id, 0, {"attempt": replica.attempt, "losses": [(step, loss)]})
+            if step % 10 == 0:
+                self.index.observe(Event(step, Kind.CHECKPOINT_ENDED, None, checkpoint(step)))
+
+    def restart(self, number, **changes):
+        self.state = self.state.with_replica(replace(self.state.replicas[number], **changes))
+
+
+def checkpoint(step):
+    return {"step": step, "path": f"step-{step}", "complete": True}
+
+
+@pytest.fixture
+def run():
+    return Run()
+
+
+def test_a_rise_begins_in_the_replica_that_had_the_bad_batch_and_not_at_the_sync_step(run):
+    run.train(1, 105, 2.0, 2.0)
+    run.train(106, 120, 2.0, 9.0)
+    assert run.monitor.way_back().step == 100
+    run.train(121, 140, 9.0, 9.0)
+    assert run.state.loss_rise.first == 105
+
+
+def test_a_rise_lasts_while_any_replica_has_a_high_loss(run):
+    run.train(1, 50, 2.0, 2.0)
+    run.train(51, 150, 2.0, 9.0)
+    assert run.state.loss_rise.first == 50
+    run.restart(1, state=State.PARKED)
+    run.train(151, 170, 2.0)
+    assert run.state.loss_rise is None
+
+
+def test_a_replica_that_is_away_keeps_no_checkpoint_and_returns_with_the_present_level(run):
+    run.train(1, 50, 2.0, 2.0)
+    run.restart(1, state=State.PARKED)
+    for step in range(51, 551):
+        run.train(step, step, 2.0 * 1.002 ** (step - 50))
+    assert run.monitor.way_back().step == 540
+    run.restart(1, state=State.TRAINING, attempt=2)
+    run.train(551, 600, 5.5, 5.5)
+    assert run.state.loss_rise is None
+
+
+def test_skipped_steps_do_not_vouch_for_the_model(run):
+    run.train(1, 100, 2.0)
+    run.record(Kind.ROLLED_BACK, **asdict(Rollback("r", 70, 80, skip=70)))
+    run.restart(0, attempt=2)
+    run.train(71, 79, 2.0)
+    run.train(80, 200, 9.0)
+    assert run.state.loss_rise.first == 79
+    assert run.monitor.way_back().step == 70

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.controller.checkpoints.final_save import REPORT_LAG, FinalSaves
-from slurm_ft.core.events import Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress
 from tests.support.world import World
@@ -42,6 +42,13 @@ def world():
 def test_the_turn_is_kept_for_the_first_replica(world):
     assert world.turn(1) == "wait"
     assert world.turn(0) == "write"
+
+
+def test_the_wait_for_the_first_replica_begins_anew_after_a_rollback(world):
+    assert world.turn(1) == "wait"
+    world.now += 2 * world.policy.outage_timeout
+    world.saves.observe(Event(world.now, Kind.ROLLED_BACK, None, {}))
+    assert world.turn(1) == "wait"
 
 
 def test_a_replica_whose_write_has_failed_waits_for_the_peer_that_writes_in_its_place(world):

@@ -12,6 +12,7 @@ from slurm_ft.observe import policy as policy_view
 from slurm_ft.observe.explain import unhealthy_node_lines
 from slurm_ft.observe.jobs import describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.rollbacks import pending_warning
 
 
 @common.command("explain", examples=("slurm-ft explain", "slurm-ft explain titan-4711 2 --json"))
@@ -32,7 +33,7 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
     policy, warning = runs.policy_of(paths)
     whole = whole_run(paths, reading.status, ledger)
     may_lack_spec = whole.queued or whole.never_ran  # a script's job writes run.json when it starts
-    common.warn(*reading.warnings, "" if may_lack_spec else warning)
+    common.warn(*reading.warnings, "" if may_lack_spec else warning, pending_warning(paths))
     run_status = status.select(whole, replicas)
     alive = liveness.is_alive(paths, whole, now)
     moment = run_status.t if alive is False and run_status.t is not None else now  # a dead run's clock stops

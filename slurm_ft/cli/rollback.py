@@ -33,7 +33,7 @@ EXAMPLES = ("slurm-ft rollback runs/llama --skip 200", "slurm-ft rollback runs/l
     "--skip",
     default="0",
     metavar="N|FIRST-LAST",
-    help="Make no update in N steps from where the trouble began, or in this range of steps.",
+    help="Make no update in N steps from where the trouble began, or in this range of steps, counted from 1.",
 )
 @click.option("--dismiss", is_flag=True, help="Accept a higher loss instead, and withdraw a rollback that is pending.")
 @click.option("--no-wait", is_flag=True, help="Return without waiting for the rollback.")
@@ -86,7 +86,7 @@ def _dismiss(paths: RunPaths, watch: RunWatch, dry_run: bool) -> None:
     if state.rollback is not None:
         raise UsageError("the rollback has begun, and cannot be withdrawn", "see `slurm-ft status`")
     if state.loss_rise is None and not lookup.exists(paths.rollback):
-        raise UsageError("the run's loss has not risen, and no rollback is pending", "there is nothing to dismiss")
+        raise UsageError("no rise of the loss is open, and no rollback is pending", "there is nothing to dismiss")
     if not dry_run:
         control.send(paths, control.dismissal())
     common.print_message(f"run {paths.root.name} {'would go' if dry_run else 'goes'} on without a rollback")

@@ -97,7 +97,7 @@ spec_options = common.options(
                  help="End the run as soon as it shows that a restart would not resume the training."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What to do when the replicas' weights diverge."),
-    click.option("--max-rollbacks", type=click.IntRange(min=0), default=_DEFAULTS.max_rollbacks, metavar="N",
+    click.option("--max-rollbacks", type=click.IntRange(min=0), metavar="N",
                  help="When the loss rises and stays high, go back to an earlier checkpoint and skip that data, up to "
                       "N times. Then save and fail.  [default: only report it]"),
     click.option("--save-every", metavar="INTERVAL",
@@ -289,7 +289,7 @@ def _policy(options: Mapping[str, Any]) -> Policy:
         step=Budget(options["restarts_by_step"], _DEFAULTS.step.seconds),
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
-        max_rollbacks=options["max_rollbacks"],
+        max_rollbacks=_value(options, "max_rollbacks", _DEFAULTS.max_rollbacks),
         save_every=options["save_every"] or "",
         keep_saves=_value(options, "keep_saves", _DEFAULTS.keep_saves),
         requeue=options["requeue"],

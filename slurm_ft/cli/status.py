@@ -16,6 +16,7 @@ from slurm_ft.observe.desertion import DesertedCheck
 from slurm_ft.observe.following import follow
 from slurm_ft.observe.jobs import JobWatch, array_id_of, array_warning, describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.rollbacks import pending_warning
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import cluster_of
 from slurm_ft.submit.array_watch import ArrayWatch
@@ -66,7 +67,7 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
     now = time.time()
     reading = runs.read(paths, now)
     alive = liveness.is_alive(paths, reading.status, now)
-    common.warn(*reading.warnings, liveness.stale_warning(paths, reading.status, now, alive))
+    common.warn(*reading.warnings, liveness.stale_warning(paths, reading.status, now, alive), pending_warning(paths))
     run_status = status.select(reading.status, replicas)
     if noheader and not as_json:  # for scripts, which need the same columns for every run
         for line in status.table(run_status.replicas, now, text.pick(status.COLUMNS, columns), header=False):

@@ -90,7 +90,7 @@ class Rollbacks:
                 await self._finish(self._state.rollback)
             elif request := await self._read_request():
                 await self._answer(request)
-            elif self._state.loss_rise is not None and self.max_rollbacks:
+            elif self._state.loss_rise is not None and self.max_rollbacks >= 0:
                 await self._respond_to(self._state.loss_rise)
         except (OSError, RunFolderError) as error:
             log.warning("a rollback waits for the file system: %s", error)
@@ -195,7 +195,7 @@ class Rollbacks:
 
     def _warn_if_blind(self) -> None:
         """Says once that `--max-rollbacks` cannot work for this program."""
-        if not self.max_rollbacks or self._has_warned:
+        if self.max_rollbacks < 0 or self._has_warned:
             return
         training = (replica for replica in self._state.replicas if replica.state is State.TRAINING)
         if not any(self.clock() - replica.since > ASSUME_PROGRESS_AFTER for replica in training):
@@ -203,7 +203,7 @@ class Rollbacks:
         self._has_warned = True
         if not self.losses.has_losses:
             self._warn("--max-rollbacks is idle until the program calls slurm_ft.train.report with a loss")
-        elif not self._state.can_roll_back:
+        elif self.max_rollbacks and not self._state.can_roll_back:
             self._warn("--max-rollbacks needs `titan` or optimizer.steps, so a rise of the loss will end this run")
 
     def _warn(self, text: str) -> None:

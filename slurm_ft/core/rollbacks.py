@@ -21,6 +21,7 @@ from slurm_ft.errors import UsageError
 
 MAY_HAVE_RANKS = RANKS_RUN | {State.BROKEN, State.CLEARING, State.LOST, State.ENDING}
 MAX_LISTED_STEPS = 8
+NO_RISE = "no rise of the loss is open: there was none, or it has passed or was rolled back"
 MANUAL = "see `slurm-ft docs rollback`"
 
 
@@ -36,7 +37,7 @@ def default_step(state: RunState, index: Index, stored: Sequence[Checkpoint]) ->
     """Returns the step of the newest of the `stored` checkpoints from before the rise. Raises UsageError."""
     rise = state.loss_rise
     if rise is None:
-        raise UsageError("the run's loss has not risen", f"name a checkpoint with --to; {_describe(stored)}")
+        raise UsageError(NO_RISE, f"name a checkpoint with --to; {_describe(stored)}")
     if checkpoint := newest_until(rise.first - 1, stored):
         return checkpoint.step
     if index.first_step >= rise.first:  # it has never had one

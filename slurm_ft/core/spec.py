@@ -267,7 +267,7 @@ class Policy:
         jobs: Above 1, the number of tasks of a job array that train this run together, each whenever it runs.
         varying_batch: With several `jobs`, accept a global batch that shrinks with the number of replicas that train.
         max_rollbacks: How often the run rolls back by itself when its loss has risen. After that, it saves and fails.
-            With 0, a rise is only reported.
+            With -1, a rise is only reported.
     """
 
     min_replicas: int = 1
@@ -315,7 +315,7 @@ class Policy:
     replenish: bool = False
     jobs: int = 1
     varying_batch: bool = False
-    max_rollbacks: int = 0
+    max_rollbacks: int = -1
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -402,7 +402,7 @@ class Policy:
             yield f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"
         if self.max_requeues < -1:
             yield f"--max-requeues is {self.max_requeues}", "at least 0"
-        if self.max_rollbacks < 0:
+        if self.max_rollbacks < -1:
             yield f"--max-rollbacks is {self.max_rollbacks}", "at least 0"
         if self.jobs < 1:
             yield f"--jobs is {self.jobs}", "at least 1"

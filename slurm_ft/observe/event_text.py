@@ -23,7 +23,7 @@ from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import job_text, moves, rollbacks
 from slurm_ft.observe.lost_updates import LostUpdates
-from slurm_ft.observe.text import exit_meaning, hostlist, plural, short, span
+from slurm_ft.observe.text import exit_meaning, hostlist, loss_text, plural, short, span
 from slurm_ft.util.units import format_bytes
 
 RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "without using the budget"}
@@ -63,7 +63,7 @@ def describe_progress(
         parts.append(f"ETA {span(eta)}")
     if loss is not None:
         is_current = loss_step in (None, step)
-        parts.append(f"loss {loss:.4f}" if is_current else f"loss {loss:.4f} at step {loss_step}")
+        parts.append(f"loss {loss_text(loss)}" + ("" if is_current else f" at step {loss_step}"))
     if lost is not None:
         parts.append(lost.describe())
     return ", ".join(parts)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.rollback_state import Rollback, describe_steps
+from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import text
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.rollback_files import read_request
 
 Data = Mapping[str, Any]
 
@@ -26,6 +30,15 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.ROLLBACK_REFUSED: lambda data: f"the rollback is refused: {data.get('why')}",
     Kind.ROLLED_BACK: lambda data: describe_result(data) if "folders" in data else None,
 }
+
+
+def pending_warning(paths: RunPaths) -> str:
+    """Returns the description of a request that has yet to take effect, or ''."""
+    with contextlib.suppress(OSError, RunFolderError, KeyError, TypeError):
+        request = read_request(paths)
+        if request is not None and request.rollback is not None:
+            return f"a rollback is pending, {request.rollback.description}; `slurm-ft rollback --dismiss` withdraws it"
+    return ""
 
 
 def lines(events: Sequence[Event]) -> list[str]:

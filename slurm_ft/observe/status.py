@@ -533,7 +533,7 @@ def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
         "ATTEMPT": text.number(row.attempt, 0),
         "RESTARTS": text.number(row.restarts, 0),
         "COMMITTED": text.number(row.committed, 0),
-        "LOSS": text.number(row.loss, 4),
+        "LOSS": text.loss_text(row.loss),
         "LOSS_STEP": text.number(row.loss_step, 0),
         "REASON": row.reason or text.NOTHING,
         "TOKENS": text.number(row.tokens, 0),

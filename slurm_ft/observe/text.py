@@ -117,6 +117,10 @@ def number(value: float | None, digits: int) -> str:
     return NOTHING if value is None else f"{value:.{digits}f}"
 
 
+def loss_text(loss: float | None) -> str:
+    return f"{loss:.4g}" if loss is not None and abs(loss) >= 1e6 else number(loss, 4)
+
+
 def finite(value: float | None) -> float | None:
     """Returns None for NaN and infinity, which JSON cannot represent."""
     return value if value is not None and math.isfinite(value) else None

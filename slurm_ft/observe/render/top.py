@@ -80,7 +80,7 @@ def stats_line(view: View) -> str:
 def loss_line(view: View, cells: int) -> str:
     if not view.losses:
         return ""
-    newest = f" {view.losses[-1][1]:.4f}"
+    newest = f" {text.loss_text(view.losses[-1][1])}"
     return f"loss {sparkline(view.losses, cells - 5 - len(newest))}{newest}"
 
 

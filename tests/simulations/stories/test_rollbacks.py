@@ -8,7 +8,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_PERMANENT
 from tests.simulations.virtual.faults import Strike
 from tests.simulations.virtual.replicas.search import Plan, play
-from tests.simulations.virtual.replicas.training import Script
+from tests.simulations.virtual.replicas.training import Script, replicating, with_policy
 
 
 def run(*strikes, **script):
@@ -39,6 +39,15 @@ def test_a_request_during_the_final_save_is_left_to_the_next_start():
     training = run(Strike("rollback", "writes the final model"), steps=5, write_seconds=2.0)
     assert (training.code, rollbacks(training)) == (0, [])
     assert training.faults.injected == ["rollback"]
+
+
+@pytest.mark.parametrize(("limit", "code"), [(-1, 0), (0, EXIT_PERMANENT)])
+def test_without_rollbacks_a_rise_is_only_reported_or_ends_the_run(monkeypatch, limit, code):
+    with_policy(monkeypatch, max_rollbacks=limit)
+    with replicating(1, Script(2, steps=16, step_seconds=0.8, rolls_back=True, poisoned=8)) as training:
+        assert training.cluster.ended() == code
+        assert training.cluster.state().loss_rise.first == 8
+        assert training.disk and not rollbacks(training)
 
 
 def test_a_rise_that_is_found_during_the_final_save_fails_the_run():

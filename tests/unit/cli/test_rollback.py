@@ -85,7 +85,9 @@ def test_a_dry_run_requests_nothing_and_a_dismissal_withdraws_the_request(tmp_pa
     assert "to the checkpoint of step 40" in call("rollback", paths, "--dry-run").output
     assert not paths.rollback.exists()
     call("rollback", paths)
+    assert all("a rollback is pending" in call(command, paths).output for command in ("status", "explain"))
     call("rollback", paths, "--dismiss")
+    assert "pending" not in call("status", paths).output
     assert rollback_files.read_request(paths).rollback is None
 
 

@@ -86,7 +86,7 @@ class RollbackJudge:
         done = [event.data for event in self._events(Kind.ROLLED_BACK)]
         ids = [data["id"] for data in done]
         assert len(set(ids)) == len(ids), "a rollback is repeated"
-        assert sum(data["is_automatic"] for data in done) <= self._cluster.spec.policy.max_rollbacks
+        assert sum(data["is_automatic"] for data in done) <= bool(self._training.script.poisoned)
         refused = [event.data["id"] for event in self._events(Kind.ROLLBACK_REFUSED)]
         is_settled = not self._requests or self._requests[-1] in ids + refused
         assert is_settled or self._cluster.paths.rollback.exists(), "a request is lost"

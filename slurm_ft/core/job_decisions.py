@@ -225,6 +225,10 @@ def _has_commit(peer: Replica, step: int) -> bool:
 
 
 def _has_waited_for_peers(now: float, replica: Replica, state: RunState) -> bool:
+    """The wait must not delay the last checkpoint of a replica whose peers have failed it before."""
+    departure = state.departure_of(replica)
+    if departure is not None and departure.save_asked_at is not None and now >= departure.last_save_at:
+        return True
     return now - replica.paused_at >= PEER_HEARTBEATS * heartbeat_of(state)
 
 

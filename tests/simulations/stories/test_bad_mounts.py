@@ -55,7 +55,7 @@ def test_the_third_replica_saves_if_the_second_cannot_either(second):
 
 @pytest.mark.usefixtures("exact_seed")
 def test_a_replica_that_joins_during_a_stop_saves_for_one_that_cannot():
-    cluster = play(2, plan_of(9_500_972)).cluster
+    cluster = play(3, plan_of(9_500_972)).cluster
     assert not cluster.events(Kind.SAVE_ASKED, 2)[0].data["able"]
     assert completed(cluster) == [2]
 

@@ -179,7 +179,7 @@ def test_rank_that_loses_its_sibling_to_our_stop_has_not_failed():
 
 @pytest.mark.usefixtures("exact_seed")
 def test_late_starters_finish_together_if_the_quorum_needs_both():
-    training = play(3, without_faults(10300326, draw(10300326)))
+    training = play(7, without_faults(10300326, draw(10300326)))
     assert "own_writer_repeats" in training.judge.exempted
     assert training.code == 0
 

@@ -65,7 +65,7 @@ def test_a_replica_that_is_still_compiling_leaves_without_entering_a_quorum(loop
 
 
 def test_a_leaving_replica_saves_what_its_frozen_peer_has_missed():
-    with replicating(1, Script(2, vacant=1, steps=100, step_seconds=1.0, loop="titan")) as training:
+    with replicating(3, Script(2, vacant=1, steps=100, step_seconds=1.0, loop="titan")) as training:
         cluster = training.cluster
         cluster.join(["node1"])
         cluster.until(lambda: has_committed(cluster, replica=1, attempt=1))

@@ -46,7 +46,7 @@ def test_random_loops_and_faults(seed):
 @pytest.mark.usefixtures("exact_seed")
 def test_a_retry_among_healed_replicas_applies_no_work_of_the_delay():
     """Replica 1 loses its donor in the sync step of its heal, and heals that donor in the retry."""
-    training = play(13, plan_of(9_500_609))
+    training = play(3, plan_of(9_500_609))
     heals = training.cluster.events(Kind.PHASE, source="peer", source_step=2)
     assert [event.replica for event in heals] == [1, 0]
 

@@ -74,6 +74,7 @@ def reads():
     step._read_together = partial(LocalStep._read_together, step)
     step._trainer.batches_per_step = 2
     step.replay.has_mismatch = False
+    step._trainer.is_skipped = False
     step._trainer.group.barrier = lambda: order.append("barrier")
     step.compute = lambda batches, _: order.append(f"train {next(batches)} {next(batches)}")
     batches = read()

@@ -85,12 +85,17 @@ def test_a_missing_page_or_anchor_is_noticed() -> None:
     assert broken_references(text) == ["`slurm-ft docs gone`", "`slurm-ft docs trainer gone`"]
 
 
-@pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "presets.md", "replicas.md", "titan.md"])
-def test_each_kind_of_program_has_a_complete_sbatch_script(name: str) -> None:
-    text = (ROOT / "docs" / name).read_text(encoding="utf-8")
+def test_the_page_on_jobs_has_a_complete_sbatch_script() -> None:
+    text = (ROOT / "docs" / "jobs.md").read_text(encoding="utf-8")
     script = text.partition("    #!/bin/bash\n")[2].partition("\n\nAdd ")[0]
     for part in ("--no-kill", "--requeue", "--open-mode=append", "--signal=B:USR2@", "exec slurm-ft run", "--run-dir"):
         assert part in script
+
+
+@pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "presets.md", "replicas.md", "titan.md"])
+def test_each_kind_of_program_has_its_last_line_for_that_script(name: str) -> None:
+    text = (ROOT / "docs" / name).read_text(encoding="utf-8")
+    assert re.search(r"\[the sbatch script\]\(jobs\.md\).*\n\n    exec slurm-ft run .*--run-dir", text)
 
 
 def command_lines(path: Path) -> Iterator[tuple[str, list[str]]]:

@@ -2,6 +2,8 @@
 
 All replicas of a torchft run train one model, so the training is complete when one finishes and there is a result
 (results.py). Independent replicas must all finish.
+
+A script that exits with code 0 during a stop counts as stopped, unless it had shut its Manager down before.
 """
 
 from __future__ import annotations

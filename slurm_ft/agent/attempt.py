@@ -3,6 +3,9 @@
 Two failures show in no exit code. A training may die behind a wrapper which exits with code 0, as in
 `python train.py; echo done`. And the worker loop of a Monarch job, or the rank that runs it, may freeze
 (monarch/rank.py).
+
+If a thread or an exit handler keeps a failed rank alive, the rank counts as failed 3 s after an uncaught exception, or
+30 s after `sys.exit()` with an error.
 """
 
 from __future__ import annotations

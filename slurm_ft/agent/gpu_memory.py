@@ -3,6 +3,9 @@
 Drivers free it some time after the exit, and a large model that starts meanwhile runs out of memory. The list of a
 GPU's processes does not show that: AMD's driver removes a process from it first. So this watches the *unowned* memory,
 which is in use but belongs to no running process. Other jobs and standby processes therefore delay nothing.
+
+With `--keeper live`, the wait is an estimate. The first one ends once that memory has not shrunk for SETTLE_SECONDS,
+and later waits end at that level.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ A rank may also work after its peers, such as rank 0 when it exports the model. 
 its replica has exited with code 0, or another torchft replica has finished. Reading, writing and computing count as
 work, also in child processes. Spinning in a collective does not. TCP traffic counts only above the rate of heartbeats.
 With torchft or in a mesh, that minimum applies to all writes.
+
+So some hangs pass for work: a rank that keeps writing or sleeps uninterruptibly, and one that spins outside a
+collective, in compiled code, or in the `wait()` of an asynchronous collective. A wait for a peer that never calls
+`init_process_group` takes torch's own timeout.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ Without a majority, all ranks are reported.
 By default, outliers restart and heal from the majority. Without a majority, two of the states are saved, and the run
 fails. controller/checkpoints/unverified.py withdraws the checkpoints that may hold wrong weights. A difference below
 DRIFT is no divergence: the replicas that have it copy a peer's state without a restart (train/replicas/vote_rules.py).
+
+The run also fails if the replica that writes the result turns out to have diverged after the last step. Ranks that
+differ in the same way in every replica are only reported.
 """
 
 from __future__ import annotations

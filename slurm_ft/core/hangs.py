@@ -18,6 +18,9 @@ it needs peers that train, or a timeout from the user.
 If a stop runs out of time while peers wait for a quorum, a much shorter time replaces `hang_after`, so that they save.
 
 A new controller resets each replica's timer and gets its step time from the agents.
+
+A torchft replica that joins training peers has ten times `hang_after` for its first step, which includes the
+compilation. It delays no peer meanwhile.
 """
 
 from __future__ import annotations

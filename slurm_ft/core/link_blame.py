@@ -6,6 +6,9 @@ the run cannot do without it, that is an outage.
 In a test, each rank runs an all-reduce of 4 MiB with its counterpart, through the training's backend. Refused votes,
 long intervals and evaluations cause no test. A node at fault is the last choice among the spares, and later jobs
 exclude it, until it has taken part in a commit.
+
+In rare cases, a link that fails just as only its own replica commits a step is an outage too: if a heal from that
+replica reaches only some ranks of each peer, no peer has a whole state.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Detects lost agents and unreachable nodes from missing heartbeats.
 
 A TCP probe tells an unreachable node from a slow agent.
+
+A node is probed when its agent misses two heartbeats or disconnects.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ training goes on if the controller does not answer.
 State from a checkpoint has no quorum ID, so it yields to a running replica at the same step. The Lighthouse's status
 page shows step 12 of quorum 3 as 12000000003. If another head has taken over, no confirmation comes: the replica
 discards the step, and joins the new Lighthouse.
+
+A replica that commits just as it is frozen or cut off cannot report that, so its peers repeat the step. It is healed to
+their result.
 """
 
 from __future__ import annotations

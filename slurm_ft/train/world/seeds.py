@@ -11,6 +11,8 @@ workers never repeat. All ranks of any program share one PYTHONHASHSEED, unless 
 If a script skips a finished training, the next training gets the random numbers of the skipped training. If that would
 give it the same initial weights, the replica restarts with new seeds. If the interrupted training gets other random
 numbers, and its data has changed or cannot be compared, the run stops. Only `--force-resume` overrides that.
+
+An unseeded ensemble in a shell loop can still get two equal members after a restart, with a warning and exit code 0.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A new training is refused if its loop would train its first batches again after each restart. A loop continues its data
 if it has a position that is restored, or draws from the generators that `seed` sets. The first step shows that, before
 any state exists that a restart could resume from. A later start only warns.
+
+A model's dropout also draws from those generators. It therefore hides that the batches come from a generator of the
+script's own, and repeat.
 """
 
 from __future__ import annotations

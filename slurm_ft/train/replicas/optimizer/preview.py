@@ -2,6 +2,9 @@
 
 That pass compiles the model while the peers train on. A script may also evaluate or export the model at the top of its
 loop, so `optimizer.steps` first fetches a copy of the weights of that step (healing/catch_up/offers.py).
+
+One peer pauses at the end of a step to copy the trained weights to host memory, which delays the recovery by up to a
+step.
 """
 
 from __future__ import annotations

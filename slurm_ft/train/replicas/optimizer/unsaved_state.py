@@ -2,6 +2,10 @@
 
 The variables themselves are out of sight, so each rule concludes from what the script does, and from an `extra` that
 has no place for the value. A training that an earlier release has begun is left alone.
+
+So the rules miss some scripts. A best loss is refused only if the loop saves to a name such as `best.pt`, and `extra`
+has no other entry that could hold it. A weight average is refused only if it is a module, and is updated in each of the
+first steps.
 """
 
 from __future__ import annotations

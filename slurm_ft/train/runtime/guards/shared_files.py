@@ -2,6 +2,7 @@
 
 Separate models may be an ensemble, so only the file proves a mistake. Rank 0 of each replica claims the path of its
 first save of weights, in the run folder. The replica that comes second is given up before it writes.
+Only `torch.save` and safetensors are seen.
 """
 
 from __future__ import annotations

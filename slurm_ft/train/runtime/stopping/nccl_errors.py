@@ -9,6 +9,8 @@ The old backend also has a monitor, which ends the process 8 minutes after an er
 stays on, because it needs no GIL.
 
 Like hooks.py, this module needs only the standard library.
+
+With nccl2, an error waits for hang detection if every rank holds the GIL.
 """
 
 from __future__ import annotations

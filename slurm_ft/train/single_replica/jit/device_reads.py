@@ -6,6 +6,9 @@ stream whose queue still moves. If there is none, only an abort of the collectiv
 
 Copies of up to 16 KiB are kernels in these queues, and the end of a larger copy may be signaled there. This follows
 from HIP's source, and is tested only on a model of its queues. The same code runs on CUDA.
+
+With nccl2, torch's default backend from 2.15 on, a rank can crash if it launches a collective at the moment of the
+abort. The restart then falls back to an older state.
 """
 
 from __future__ import annotations

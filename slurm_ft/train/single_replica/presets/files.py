@@ -16,6 +16,9 @@ shards of torch.distributed.checkpoint need their `.metadata`.
 
 The links are in the run folder or, if that is on another file system, in `.slurm-ft-kept/` beside the checkpoint. They
 stay until the next checkpoint has been flushed to disk. A rank that overwrites a linked file gets a new file.
+
+Rank 0 cannot flush what another node has written. If a kill precedes the flush, it alone reads all files of
+`torch.save` to verify them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A replica leaves like one that moves (move_decisions.py): it pauses after a commit, and is stopped
 once a peer in a job that stays has reported the same commit. Without such a peer it writes a checkpoint, trains on,
 and writes another just in time. When its time is up, it is stopped wherever it is. Neither way counts as a failure.
+
+A replica that is still starting leaves before its first quorum.
 """
 
 from __future__ import annotations

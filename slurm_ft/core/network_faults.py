@@ -9,6 +9,8 @@ a repeated error of a collective, the replica waits while controller/detect/netw
 - If the test passes or cannot run, the failure stays what it was.
 
 link_blame.py has the faults between replicas.
+
+If no node is at fault and collectives still fail after the outage timeout, a run that has trained before is requeued.
 """
 
 from __future__ import annotations

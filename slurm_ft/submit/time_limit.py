@@ -6,6 +6,9 @@ foreground child exits, or while it is in `wait`. Without `B:`, the signal goes 
 script.
 
 The head therefore also sets its own timer. If Slurm's signal would be fatal, the timer stops the run before it arrives.
+
+The signal is fatal with `B:` if the script has neither `exec` nor a trap, or runs slurm-ft under srun. Without `B:`,
+TERM, INT and HUP are, because they would kill the ranks.
 """
 
 from __future__ import annotations

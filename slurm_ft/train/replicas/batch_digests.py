@@ -7,6 +7,8 @@ Random augmentation changes those too, so the labels from a DataLoader get a dig
 Equal digests only cause a warning, unless they are *conclusive*. Those end a new run, so they must not match for
 different data. They are taken only in a training's first steps, and cover all arguments of the model together with
 the DataLoader's batch: replicas may pass the same coordinates or noise, and have different targets.
+
+So the run is not ended for randomly augmented inputs, or for a model that is called inside a compiled function.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ All methods run in the training thread, and all ranks call them in the same orde
 
 The hooks are checked twice: before training, that they exist with the expected parameters, and in the first two steps,
 that the loop calls them.
+
+The replay also adds the small state that a framework's checkpoint lacks. For Lightning, that is the RNG states, the
+order of the data and the last step of `ReduceLROnPlateau`. For Trainer, it is the state of the callbacks, and the
+position in the data with `ignore_data_skip`. There is no replay with another number of ranks, with Lightning's
+`dataloader_iter`, or from a checkpoint at an epoch's end if the script has an `on_save_checkpoint` hook.
 """
 
 from __future__ import annotations

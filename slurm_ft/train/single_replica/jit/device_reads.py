@@ -9,6 +9,9 @@ from HIP's source, and is tested only on a model of its queues. The same code ru
 
 With nccl2, torch's default backend from 2.15 on, a rank can crash if it launches a collective at the moment of the
 abort. The restart then falls back to an older state.
+
+An abort is not safe while a node is only unreachable, because training continues if the node returns. Nor is it safe
+for a model with over 1 GiB of buffers, because it could corrupt them.
 """
 
 from __future__ import annotations

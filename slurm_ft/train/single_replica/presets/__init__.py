@@ -13,4 +13,8 @@ ending.py        decides whether exit code 0 means that the training is finished
 activity.py      tells an evaluation from a hang
 files.py         decides when a checkpoint is complete, and keeps its files
 journal.py       records all of that in the run folder
+
+Rather than start over, the run ends with exit code 93 if trainings or replicas cannot be told apart, if the program has
+written checkpoints and none is usable, or if slurm-ft cannot attach to add the resume arguments. The last gives only a
+warning if the program uses neither a GPU nor a process group.
 """

@@ -2,6 +2,9 @@
 
 Of the subsets in a dataset's README, `en` is preferred, then the default subset, and then the first that is present.
 A folder from `save_to_disk` is read without its `cache-*.arrow` files.
+
+Files without a split are trained if they are alone, or beside held-out files whose names only add numbers, such as
+`val-00.jsonl`. They are refused beside a `train` split, or beside a name such as `test-drive.txt`.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ slurmctld responds to it, and its orphan timeout starts again.
 The orphan timeout of keepers does not start again. Multi-node job steps run with `--no-kill`, so that their other
 agents survive the head node. If the controller of a replacement head keeps crashing, that head leaves the run to other
 nodes for the orphan timeout before it ends the run.
+
+If no head starts in time, the agents stop their ranks, and end the run with exit code 75. They do not save, because the
+run may have continued elsewhere, and their old state could overwrite a newer checkpoint.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ remove them: torch_shm_manager and Python's resource tracker. A file counts as a
 `multiprocessing` has created it in the rank, a library has named it after the PID of the rank or of a worker, or it is
 one of NCCL's and the rank has mapped it. Anything else stays, such as a data set that the job has staged there. So does
 a file that any process still maps.
+
+In a local run, a process that clears its environment and leaves its session is missed.
 """
 
 from __future__ import annotations

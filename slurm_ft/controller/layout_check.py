@@ -2,6 +2,8 @@
 
 A relaunch kills the ranks and ends all job steps. The controller then writes the new layout to `run.json` and exits,
 and its successor starts a new session on the same nodes. Whichever controller reads the event log continues from there.
+
+A node that dies during a relaunch can end the run with exit code 97 before it has trained, even with a spare.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ budgets there. It becomes a spare again if the failure follows the replica, or w
 
 An outage ends only when the replica trains past the failure, or runs for ten minutes if it reports no steps. So a file
 that stays unreadable still ends the run.
+
+If the controller has crashed while the disk was full, a multi-node replica gets no spare when Slurm refuses its job
+steps without naming a node.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ finds itself deposed, and terminates its children without touching the job steps
 
 The head of a shared run (join/seat.py) is not concerned by its job's signals and time limit. Its children outlast
 Slurm's SIGTERM, and end with it.
+
+If the controller crashes six times in five minutes, the keepers store their state and the run exits with code 1.
 """
 
 from __future__ import annotations

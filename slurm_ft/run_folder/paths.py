@@ -7,7 +7,7 @@ lease/                      the head's lease, one file per epoch (slurm_ft/run_f
 session.json                the allocation details that a new head needs after a failover
 mesh.json                   only in a process mesh: the configuration of its nodes
 paused                      exists if a callback has ended a training of the last job early, at a checkpoint
-submission.json             an ID that changes when the user resubmits the run, written by the head
+submission.json             an ID that changes with each resubmission, and digests of what has last succeeded
 seed                        the seed from which the ranks' default seeds derive, written by the first head
 job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes

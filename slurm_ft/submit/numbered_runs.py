@@ -11,6 +11,8 @@ Where the text does not settle it:
 - A command that has changed in a new submission continues the next run, with a warning if there are several.
 - Within one job, a command with other options is the next stage and gets its own folder, unless the same program was
   interrupted by a requeue or Ctrl-C.
+
+So a requeued job can confuse commands that differ only in variables, files or random arguments.
 """
 
 from __future__ import annotations

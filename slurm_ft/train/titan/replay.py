@@ -5,6 +5,9 @@ ends the job. Here it costs a try of the step, and counts against the node like 
 
 The replayer's own schedule counts its calls. `titan` may call it several times in a step, or for a step that is
 discarded, so this module counts the steps.
+
+After three mismatches in a row, the replica fails with torchtitan's error. If it has several nodes, all are named and
+none is replaced.
 """
 
 from __future__ import annotations

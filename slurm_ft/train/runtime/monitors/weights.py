@@ -12,6 +12,8 @@ have samples in common.
 The report that the program trains also says what it has loaded, so the controller learns whether a restart has resumed.
 
 Like hooks.py, this module needs only the standard library. It uses the torch that the program has imported.
+
+That gives a comparison about every 3 s, or every 30 s with a thousand nodes.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ A bad record is skipped. In a text file, up to 65,536 characters around the faul
 
 A checkpoint of plain torchtitan or of an earlier release continues with the loader that wrote it, unless
 `--checkpoint.exclude_from_loading dataloader` is passed.
+
+These faults end the replica without a restart: a damaged file, a stray quote that spans lines of a table, a record of
+over 268 million characters, and more bad records than MAX_BAD_RECORDS and MAX_BAD_SHARE allow.
 """
 
 from __future__ import annotations

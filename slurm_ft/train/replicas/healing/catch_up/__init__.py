@@ -26,4 +26,7 @@ by then, it waits for the next sync step.
 A replica whose heal has failed in only some ranks is no donor and writes no checkpoint. It heals again, or restarts if
 its next quorum has no donor. A rank whose in-place transfer has failed for good has a partial state, so it restarts
 without committing.
+
+The peers also pause for the whole transfer if the replica has missed a sync step without restarting, or if the ranks
+cannot write to `peers/` in the run folder.
 """

@@ -2,6 +2,8 @@
 
 In a state, trained adapters lie between the frozen weights, and would make almost every chunk differ. So both sides
 move the tensors that the donor calls frozen to the front. That is only a hint: a chunk that differs is sent as usual.
+
+Weights that are not contiguous, as with `channels_last`, and tensor subclasses such as torchao's are always fetched.
 """
 
 from __future__ import annotations

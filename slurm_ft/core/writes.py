@@ -5,6 +5,9 @@
 
 These cover every write, whatever caused it. saves.py tracks the explicit checkpoint requests, checkpoint_completion.py
 decides what is complete, and checkpoints.py lists the complete checkpoints.
+
+A late replica can replace the final model by starting a write to that path just as the model is completed. The run then
+fails.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ An interface may have an address that no other node can reach. So unless the use
 first connects over it to another node. Each node listens for these probes, and announces its listener as the name of an
 empty file in the run folder. Without a successful probe, state takes the route to the controller.
 
-By default, all interfaces except container bridges and tunnels are considered, and another node must answer on the
-fastest. If none answers, or `--state-interface` matches nothing, the run warns and uses the route to the head node.
+By default, all interfaces except container bridges and tunnels are candidates, and the fastest is probed. The run
+warns if no node answers, or if `--state-interface` matches nothing.
 """
 
 from __future__ import annotations

@@ -58,8 +58,8 @@ PATCHES = {
         target="multiprocessing.spawn.get_preparation_data, multiprocessing.util.spawnv_passfds",
         reason="Lets spawned processes, such as DataLoader workers, dump their stacks, read the pinned copies and "
         "outlive a preemption's signal. The same holds for the children of a fork server.",
-        without="a hang does not show where such workers are, a restart reads edited files in them, and a preemption "
-        "kills them",
+        without="a hang does not show where spawned processes are, a restart reads edited files in them, and a "
+        "preemption kills them",
     ),
     "worker_threads": _python(
         target="multiprocessing's BaseProcess._bootstrap",
@@ -71,7 +71,7 @@ PATCHES = {
         target="subprocess.Popen.__init__, os.system, os.posix_spawn, os.posix_spawnp",
         reason="Lets SIGTERM reach the programs that a DataLoader worker starts. Only where a preemption sends it to "
         "all processes.",
-        without="a dataset that terminates such a program and waits for it hangs",
+        without="a dataset that terminates a program of its own and waits for it hangs",
     ),
     "default_fork": _python(
         target="multiprocessing's default start method",
@@ -86,7 +86,7 @@ PATCHES = {
     "deleted_files": _python(
         target="os.stat, os.lstat, os.access",
         reason="Shows a pinned file that has been deleted. Only in a restart that has such a file.",
-        without="a restart misses the file",
+        without="a restart misses a pinned file that has been deleted",
     ),
     "python_seeds": _python(
         target="random.Random.__init__",
@@ -111,7 +111,7 @@ PATCHES = {
     "exits": _python(
         target="os._exit, os.execv, os.execve",
         reason="Notices a successful end without a return. Only behind a wrapper or with a preset.",
-        without="such an end counts as a failure",
+        without="a success through these functions counts as a failure behind a wrapper or with a preset",
     ),
     "sys_exit": _python(
         target="sys.exit and Quitter.__call__, which is the built-in exit",
@@ -208,7 +208,7 @@ PATCHES = {
     "sequence_numbers": _torch(
         target="_set_sequence_number_for_group of ProcessGroupGloo and ProcessGroupNCCL",
         reason="Skips a call of torchft's that does nothing.",
-        without="each rank warns that the call is deprecated",
+        without="each rank warns that this function is deprecated",
     ),
     "env_rendezvous": _torch(
         target="the env:// rendezvous handler",

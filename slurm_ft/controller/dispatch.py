@@ -163,6 +163,8 @@ class Dispatcher:
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "mistake":
             self.stopper.fail(report["what"])
+        elif report["type"] == "nonfinite_streak":
+            self.losses.on_streak(replica, report)
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
             self.checkpoints.unverified.withdraw_suspect()

@@ -90,7 +90,7 @@ class Rollbacks:
                 await self._finish(self._state.rollback)
             elif request := await self._read_request():
                 await self._answer(request)
-            elif self._state.loss_rise is not None and self.max_rollbacks >= 0:
+            elif self._state.loss_rise is not None and (self.max_rollbacks >= 0 or self.losses.is_stuck):
                 await self._respond_to(self._state.loss_rise)
         except (OSError, RunFolderError) as error:
             log.warning("a rollback waits for the file system: %s", error)
@@ -146,7 +146,9 @@ class Rollbacks:
         index = self.catalog.index
         if state.loss_rise != rise or state.stop:
             return
-        if sum(each.is_automatic for each in index.rollbacks) >= self.max_rollbacks:
+        if self.max_rollbacks < 0:
+            self._fail(f"{rise.description}; go back with `slurm-ft rollback --skip N`, or pass --max-rollbacks")
+        elif sum(each.is_automatic for each in index.rollbacks) >= self.max_rollbacks:
             self._fail(f"{rise.description}, and --max-rollbacks={self.max_rollbacks} is used up; {rollbacks.MANUAL}")
         elif rollbacks.is_too_late(state):
             self._fail(f"{rise.description}, and the training has ended; submit the run again to roll it back")

@@ -77,6 +77,13 @@ class LossWatch:
         assert self.safe_step is not None
         return LossRise(self.safe_step + 1, step, level, limit, loss)
 
+    def rise_to_nan(self, first: int, last: int) -> LossRise:
+        """Returns the rise for a model that has had no finite gradient from step `first` to step `last`."""
+        if self.safe_step is None:
+            return LossRise(max(first - 1, 1), last, math.nan, math.inf, math.nan)
+        level, limit = self._level_and_limit()
+        return LossRise(min(self.safe_step + 1, first), last, level, limit, math.nan)
+
     def _level_and_limit(self) -> tuple[float, float]:
         ordered = sorted(loss for _, loss in self._window)
         low, level, high = (ordered[len(ordered) * tenths // 10] for tenths in (1, 5, 9))

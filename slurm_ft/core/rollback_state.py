@@ -10,6 +10,7 @@ Training steps count from 1 here: step `n` turns the state of checkpoint `n - 1`
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any
@@ -22,7 +23,7 @@ class LossRise:
     Attributes:
         first: The last step with a normal loss. Its own update may be the cause.
         last: The step at which the rise was found to last.
-        level: The median loss before the rise.
+        level: The median loss before the rise, or NaN if too few were reported.
         limit: The highest loss that counts as normal.
         loss: The loss at `last`.
     """
@@ -39,6 +40,8 @@ class LossRise:
 
     @property
     def description(self) -> str:
+        if not math.isfinite(self.loss):
+            return f"the loss or its gradient is no longer finite after step {self.first}"
         return f"the loss has risen from {self.level:.4g} to {self.loss:.4g} after step {self.first}"
 
 

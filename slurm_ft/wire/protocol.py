@@ -149,6 +149,10 @@ class Unfinished(_RankReport, rank_packets.Unfinished):
     type: Literal["unfinished"]
 
 
+class NonFiniteStreak(_RankReport, rank_packets.NonFiniteStreak):
+    type: Literal["nonfinite_streak"]
+
+
 class NonFiniteGradient(_RankReport):
     """A rank's own gradient was not finite. The node's other ranks are not reported for the same pass.
 
@@ -314,6 +318,7 @@ Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Logged | Cleared | Injected | SaveAsked | Saved | CheckpointReport | LauncherStarted
     | PatchWarning | Unfinished | NonFiniteGradient | JitReport | Positions | BatchDigest | CollectiveTimeout
+    | NonFiniteStreak
     | Mistake
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""

@@ -202,6 +202,13 @@ class BatchDigest(_Packet):
     is_conclusive: bool  # it covers all that the model was given, in the first steps of a training
 
 
+class NonFiniteStreak(_Packet):
+    """The rank is about to fail, because it has had no finite gradient in these steps, which count from 1."""
+
+    first: int
+    last: int
+
+
 class DataMode(_Packet):
     """The program commits every training step; see `train.runtime.progress.report_exact_data`."""
 
@@ -403,6 +410,7 @@ FORWARDED: dict[str, type[_Packet]] = {
     "member": Member,
     "member_left": _Packet,
     "mistake": Mistake,
+    "nonfinite_streak": NonFiniteStreak,
     "note": Note,
     "quorum": Quorum,
     "stepped": Stepped,
@@ -485,6 +493,8 @@ class Send(Protocol):
     def __call__(self, kind: Literal["batches"], **fields: Unpack[Batches]) -> None: ...
     @overload
     def __call__(self, kind: Literal["batch_digest"], **fields: Unpack[BatchDigest]) -> None: ...
+    @overload
+    def __call__(self, kind: Literal["nonfinite_streak"], **fields: Unpack[NonFiniteStreak]) -> None: ...
     @overload
     def __call__(self, kind: Literal["data_mode"], **fields: Unpack[DataMode]) -> None: ...
     @overload

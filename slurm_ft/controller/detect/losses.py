@@ -1,9 +1,12 @@
-"""Applies the rule of core/loss_watch.py to the losses in the heartbeats, and records what it finds."""
+"""Applies the rule of core/loss_watch.py to the losses in the heartbeats, and records what it finds.
+
+A model that gives no finite gradient fails its ranks before that rule applies. See core/nonfinite_streaks.py.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from slurm_ft.controller.loop import Supervisor
@@ -11,9 +14,10 @@ from slurm_ft.core import rollbacks
 from slurm_ft.core.checkpoints import Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.loss_watch import LossWatch
-from slurm_ft.core.rollback_state import is_skipped
+from slurm_ft.core.nonfinite_streaks import Streak, confirms
+from slurm_ft.core.rollback_state import LossRise, is_skipped
 from slurm_ft.core.state import Replica, State
-from slurm_ft.wire.protocol import Heartbeat
+from slurm_ft.wire.protocol import Heartbeat, NonFiniteStreak
 
 
 @dataclass
@@ -30,6 +34,9 @@ class LossMonitor:
     """Each attempt begins with the level of the replica that is furthest.
 
     That level outlasts a controller and a job in `state.json`. An open rise is in the event log.
+
+    Attributes:
+        is_stuck: The model of the open rise gives no finite gradient, so there is no use in training on.
     """
 
     def __init__(self, supervisor: Supervisor, index: Index) -> None:
@@ -37,6 +44,8 @@ class LossMonitor:
         self._index = index
         self._inherited = LossWatch()
         self._reporters: dict[int, _Reporter] = {}  # by replica
+        self._streaks: dict[int, tuple[Streak, LossRise]] = {}  # the latest of each replica
+        self.is_stuck = False
 
     @property
     def has_losses(self) -> bool:
@@ -87,6 +96,25 @@ class LossMonitor:
         elif before is not None and after is None and not self._is_any_rising():
             self._supervisor.record(Kind.LOSS_SETTLED, what=f"the loss is back at {loss:.4g} in step {step}")
 
+    def on_streak(self, replica: int, report: NonFiniteStreak) -> None:
+        state = self._supervisor.state
+        sender = state.replicas[replica]
+        if not state.can_roll_back or state.rollback or sender.attempt != report["attempt"]:
+            return
+        streak = Streak(replica, sender.attempt, sender.hosts, report["first"], report["last"])
+        earlier_rises = [rise for earlier, rise in self._streaks.values() if confirms(streak, earlier, state)]
+        reporter = self._reporters.get(replica)
+        watch = reporter.watch if reporter else self._furthest()
+        own_rise = watch.rise_to_nan(streak.first, streak.last)
+        self._streaks[replica] = (streak, own_rise)
+        if not earlier_rises:
+            return
+        self.is_stuck = True
+        if state.loss_rise is None:
+            earliest = min([*earlier_rises, own_rise], key=lambda rise: rise.first)
+            rise = replace(earliest, last=max(earliest.last, streak.last))
+            self._supervisor.record(Kind.LOSS_ROSE, **asdict(rise), what=rise.description)
+
     def _is_any_rising(self) -> bool:
         return any(watch.is_rising for watch in self._current_watches())
 
@@ -98,6 +126,9 @@ class LossMonitor:
             self._supervisor.record(Kind.LOSS_SETTLED, what="the user has accepted the higher loss", accepted=True)
 
     def observe(self, event: Event) -> None:
+        if event.kind in (Kind.ROLLED_BACK, Kind.LOSS_SETTLED):
+            self._streaks.clear()
+            self.is_stuck = False
         if event.kind is Kind.ROLLED_BACK:
             for watch in self._all_watches():
                 watch.go_back(event.data["step"])

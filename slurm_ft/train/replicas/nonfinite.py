@@ -56,20 +56,27 @@ def report_nonfinite(step: int | None, is_mismatch: bool = False) -> None:
 
 
 class NonFiniteStreak:
-    """Counts this replica's consecutive non-finite results, and ends the rank when there are `limit` of them."""
+    """Counts this replica's consecutive non-finite results, and ends the rank when there are `limit` of them.
+
+    The controller then judges whether the model or the node is at fault (core/nonfinite_streaks.py).
+    """
 
     def __init__(self, what: str = "gradients", limit: int = MAX_NONFINITE) -> None:
         self._what = what
         self._limit = limit
+        self._first_step = 0
         self.length = 0
 
     def reset(self) -> None:
         self.length = 0
 
-    def extend(self, step: int | None) -> None:
-        """Counts the result of `step`. Raises FloatingPointError at the limit."""
+    def extend(self, step: int) -> None:
+        """Counts the result of `step`, which counts from 1. Raises FloatingPointError at the limit."""
+        if not self.length:
+            self._first_step = step
         self.length += 1
         if self.length >= self._limit:
+            progress.send("nonfinite_streak", first=self._first_step, last=step)
             raise FloatingPointError(f"the last {self.length} {self._what} were not finite, up to step {step}")
 
 
@@ -133,7 +140,7 @@ class GradientGuard:
         if is_finite:
             self._streak.reset()
         else:
-            self._streak.extend(self._step)
+            self._streak.extend(self._step + 1)
         return not rejections.item()
 
 

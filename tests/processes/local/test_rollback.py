@@ -87,6 +87,25 @@ def test_the_run_saves_and_fails_when_its_rollbacks_are_used_up(run):
     poisoned_loop.assert_final_model(run.paths.root, [*range(24, 45), *range(69, 90)], poisoned=(25, 70))
 
 
+@pytest.mark.parametrize(("replicas", "loader"), [(2, ()), (1, ("--stream",))], ids=["global_batch", "stream"])
+def test_a_model_without_a_finite_gradient_is_rolled_back(run, replicas, loader):
+    start(run, f"--replicas={replicas}", "--max-rollbacks=1", arguments=["--overflows", *loader])
+    rollback = run.until(Kind.ROLLED_BACK).data
+    assert (rollback["step"], rollback["first"]) == (40, 44)
+    assert_result(run, range(44, 44 + rollback["skip"]))
+
+
+def test_a_model_without_a_finite_gradient_ends_the_run_and_keeps_the_way_back(run):
+    command = (PYTHON, poisoned_loop.__file__, "--overflows")
+    code, log = run.start("--replicas=2", "--save-every=2", "--keep-saves=1", command=command).ended()
+    assert code == EXIT_PERMANENT
+    assert "no longer finite after step 44; go back with `slurm-ft rollback" in log
+
+    assert run.call("rollback", str(run.paths.root), "--skip=2").returncode == 0
+    run.start("--replicas=2", command=command)
+    assert_result(run, range(44, 46))
+
+
 def run_titan(run, monkeypatch, *options):
     """Returns the step to which it has gone back."""
     pytest.importorskip("torchtitan")

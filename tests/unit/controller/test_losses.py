@@ -17,7 +17,7 @@ class Run:
 
     def __init__(self):
         replicas = tuple(Replica(number, (f"node{number}",), 1, state=State.TRAINING, attempt=1) for number in (0, 1))
-        self.state = RunState(replicas, uses_torchft=True)
+        self.state = RunState(replicas, uses_torchft=True, can_roll_back=True)
         self.index = Index()
         self.monitor = LossMonitor(self, self.index)
 
@@ -34,6 +34,9 @@ class Run:
                 self.monitor.on_heartbeat(replica.id, 0, {"attempt": replica.attempt, "losses": [(step, loss)]})
             if step % 10 == 0:
                 self.index.observe(Event(step, Kind.CHECKPOINT_ENDED, None, checkpoint(step)))
+
+    def streak(self, number, first, last):
+        self.monitor.on_streak(number, {"attempt": self.state.replicas[number].attempt, "first": first, "last": last})
 
     def restart(self, number, **changes):
         self.state = self.state.with_replica(replace(self.state.replicas[number], **changes))
@@ -84,3 +87,40 @@ def test_skipped_steps_do_not_vouch_for_the_model(run):
     run.train(80, 200, 9.0)
     assert run.state.loss_rise.first == 79
     assert run.monitor.way_back().step == 70
+
+
+@pytest.mark.parametrize(("losses", "first"), [((2.0, 2.0), 50), ((), 52)], ids=["with_losses", "without"])
+def test_non_finite_gradients_in_two_replicas_are_a_rise(run, losses, first):
+    run.train(1, 50, *losses)
+    run.streak(0, 53, 72)
+    assert run.state.loss_rise is None
+    run.streak(1, 55, 74)
+    assert (run.state.loss_rise.first, run.state.loss_rise.last) == (first, 74)
+    assert run.monitor.is_stuck
+
+    run.record(Kind.ROLLED_BACK, **asdict(Rollback("id", 40, first)))
+    run.streak(1, 55, 74)
+    assert not run.monitor.is_stuck
+
+
+def test_non_finite_gradients_beside_a_training_peer_or_at_other_steps_are_no_rise(run):
+    run.streak(0, 11, 30)
+    run.restart(0, attempt=2)
+    run.streak(0, 31, 50)
+    run.streak(1, 60, 79)
+    assert run.state.loss_rise is None
+
+
+def test_a_single_replica_shows_the_rise_by_a_restart_and_on_its_spare(run):
+    run.restart(1, state=State.PARKED)
+    run.streak(0, 11, 30)
+    run.streak(0, 11, 30)  # from another rank
+    assert run.state.loss_rise is None
+
+    run.state = replace(run.state, spares=("spare",))
+    run.restart(0, attempt=2)
+    run.streak(0, 11, 30)
+    assert run.state.loss_rise is None
+    run.restart(0, attempt=3, hosts=("other",))
+    run.streak(0, 21, 40)
+    assert (run.state.loss_rise.first, run.state.loss_rise.last) == (10, 40)

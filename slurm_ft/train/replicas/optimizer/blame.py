@@ -34,9 +34,9 @@ class NonFiniteRecord:
     def on_own_gradient_applied(self) -> None:
         self._streak.reset()
 
-    def on_failed_vote(self, source: NonFiniteSource, step: int | None) -> None:
+    def on_failed_vote(self, source: NonFiniteSource, step: int) -> None:
         """Counts the step if this replica is the `source`. Raises FloatingPointError after too many in a row."""
         if source is NonFiniteSource.IN_RANK:
             warn_nonfinite(step)
         if source >= NonFiniteSource.IN_REPLICA:
-            self._streak.extend(step)
+            self._streak.extend(step + 1)

@@ -392,7 +392,7 @@ class SyncStep(Step):
             self._summary = self._summarize()
         else:
             self.nonfinite = self._explain_failed_vote()
-            self._nonfinite_steps.on_failed_vote(self.nonfinite, self._shown_step)
+            self._nonfinite_steps.on_failed_vote(self.nonfinite, self.current_step())
         self.ddp.own_extremes.clear()
         return committed
 

@@ -78,6 +78,8 @@ def train(options):
         optimizer.zero_grad()
         for batch in [next(stream)] if options.stream else loader:
             loss = model(batch)
+            if options.overflows and model.weight.abs().max() > 100:
+                loss = loss * torch.inf
             loss.backward()
         if optimizer.step():
             schedule.step()
@@ -95,5 +97,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--poisoned", type=int, nargs="+", default=[POISONED])
     parser.add_argument("--stream", action="store_true")
+    parser.add_argument("--overflows", action="store_true", help="the ruined model gives no finite gradient")
     parser.add_argument("--pauses", action="store_true", help="wait for the file `go` after the poisoned step")
     train(parser.parse_args())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import stat
 from pathlib import Path
 
@@ -47,6 +48,23 @@ def set_aside(path: Path, folder: str = SET_ASIDE) -> Path:
     target = path.parent / folder / f"{path.name}.{secrets.token_hex(3)}"
     target.parent.mkdir(exist_ok=True)
     return path.rename(target)
+
+
+def set_torn_aside(path: Path, folder: str = SET_ASIDE) -> Path | None:
+    """Like `set_aside`, for a checkpoint that this run has begun and not completed. Returns None if it has deleted it.
+
+    If the same one is torn again, the disk may be full, and both copies would take the room that the next try needs.
+    """
+    target = path.parent / folder / f"{path.name}.incomplete"
+    if not os.path.lexists(target):
+        target.parent.mkdir(exist_ok=True)
+        return path.rename(target)
+    for copy in (target, path):
+        if stat.S_ISDIR(copy.lstat().st_mode):
+            shutil.rmtree(copy)
+        else:
+            copy.unlink()
+    return None
 
 
 def abandoned_folder(path: Path, rollback: str) -> Path:

@@ -17,9 +17,8 @@ from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.single_replica.journal import JournaledTraining
 from slurm_ft.train.world.volatile import mask
-from slurm_ft.util import lookup
+from slurm_ft.util import kept_files, lookup
 from slurm_ft.util.coherence import refreshed
-from slurm_ft.util.kept_files import set_aside
 
 TRAINER_STATE = "trainer_state.json"
 """Trainer writes this file last."""
@@ -123,7 +122,9 @@ def is_written(path: str | Path) -> bool:
 
 
 def set_torn_aside(path: Path) -> None:
-    warn(f"torn:{path.name}", f"the checkpoint {path} is incomplete, and was moved to {set_aside(path)}")
+    moved = kept_files.set_torn_aside(path)
+    outcome = f", and was moved to {moved}" if moved else " again, and was deleted"
+    warn(f"torn:{path.name}", f"the checkpoint {path} is incomplete{outcome}")
 
 
 def warn_of_partial(path: str | Path, lacking: str) -> None:

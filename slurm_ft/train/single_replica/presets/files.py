@@ -58,8 +58,11 @@ def stamp(path: str) -> list[int] | None:
     return None if stat.S_ISDIR(status.st_mode) else [status.st_size, status.st_mtime_ns]
 
 
-def set_aside(path: str) -> str:
-    return str(kept_files.set_aside(Path(path), SET_ASIDE))
+def set_aside(path: str, is_torn: bool) -> Iterator[str]:
+    """Yields the new path, unless a torn checkpoint has been deleted instead."""
+    move = kept_files.set_torn_aside if is_torn else kept_files.set_aside
+    if moved := move(Path(path), SET_ASIDE):
+        yield str(moved)
 
 
 class CheckpointFiles:
@@ -266,14 +269,14 @@ class CheckpointFiles:
         archives = [places[path] for path in self.archives(state)]
         return self.checkpoint.state == SYNCED or all(map(has_valid_checksums, archives))
 
-    def restore(self) -> Iterator[str]:
+    def restore(self, replacement_is_torn: bool) -> Iterator[str]:
         """Puts the kept files back, and yields the new paths of those that it has moved out of the way."""
         kept = self.kept_files()
         stamps = self._journal.files(self.checkpoint)
         for path in self.on_disk():
             is_replaced = stamp(path) != stamp(kept[path]) if path in kept else is_checkpoint_name(path)
             if is_replaced:
-                yield set_aside(path)
+                yield from set_aside(path, replacement_is_torn)
         for path in stamps:
             if not os.path.exists(path):
                 os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -282,11 +285,11 @@ class CheckpointFiles:
                 except OSError:
                     shutil.copy2(kept[path], path)
 
-    def discard(self, needed: Collection[str]) -> Iterator[str]:
+    def discard(self, needed: Collection[str], is_torn: bool) -> Iterator[str]:
         """Moves the checkpoint out of the program's sight, except for `needed` files, and yields the new paths."""
         for path in [self._path] if os.path.isdir(self._path) else self.on_disk():
             if path not in needed:
-                yield set_aside(path)
+                yield from set_aside(path, is_torn)
 
 
 def release(checkpoint: ObservedCheckpoint, journal: Journal) -> None:

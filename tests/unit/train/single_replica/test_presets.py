@@ -43,6 +43,15 @@ def test_torn_file_is_replaced_by_the_last_good_one(tmp_path):
     assert (program.resumed.step, read(tmp_path / "out/ckpt.pt")) == (5, "5")
 
 
+@pytest.mark.parametrize(("name", "pattern"), [("ckpt.pt", "ckpt.pt"), ("step_{}/a.pt", "step_{step}")])
+def test_a_checkpoint_that_is_torn_again_frees_the_room_for_the_next_try(tmp_path, name, pattern):
+    program = Program(tmp_path, Preset(checkpoints=(pattern,))).train(5).save(name.format(5), "5")
+    for copies in (1, 0, 1, 0):
+        program = program.train(5).save(name.format(10), "10", torn=True).restart()
+        assert (program.resumed.step, read(tmp_path / name.format(5))) == (5, "5")
+        assert len(list((tmp_path / files.SET_ASIDE).iterdir())) == copies
+
+
 def test_whole_file_counts_although_no_step_has_followed(tmp_path):
     program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "5").train(5).save("ckpt.pt", "10")
     assert (program.restart().resumed.step, read(tmp_path / "ckpt.pt")) == (10, "10")

@@ -83,6 +83,9 @@ def test_a_file_is_the_best_by_its_name(mistakes, state, tmp_path, name, is_refu
         pytest.param(lambda state: with_loss(), False, id="buffer"),
         pytest.param(lambda state: torch.optim.swa_utils.AveragedModel(state.model), True, id="average"),
         pytest.param(lambda state: torch.optim.lr_scheduler.StepLR(state.optimizers[0], 1), True, id="scheduler"),
+        pytest.param(
+            lambda state: torch.optim.lr_scheduler.ReduceLROnPlateau(state.optimizers[0]), False, id="plateau"
+        ),
     ],
 )
 def test_extra_needs_a_place_for_the_loss(mistakes, state, entry, is_refused):

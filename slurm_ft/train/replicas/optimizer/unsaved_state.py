@@ -44,10 +44,11 @@ OWN_BEST = (
     "the script saves `{}`, but optimizer.extra has no best loss, so a restart would replace it with a worse model"
 )
 OWN_BEST_HINT = (
-    'write `optimizer.extra["stats"] = stats = {"best": math.inf}` before the loop, and compare and update '
-    '`stats["best"]` in all ranks; see `slurm-ft docs replicas an-evaluation-with-a-best-model`'
+    'write `optimizer.extra["stats"] = stats = {"best": LOSS}` before the loop, and compare and update `stats["best"]` '
+    "in all ranks. To continue this run, LOSS must be the loss of that file. In a new --run-dir, it is math.inf. If "
+    "the script keeps the loss on disk, any dict in `extra` will do; see "
+    "`slurm-ft docs replicas an-evaluation-with-a-best-model`"
 )
-RESUMED_HINT = ". The file is unchanged, so begin with its loss in place of math.inf"
 
 SAMPLED_STEPS = (2, 3, 4)
 """Counted from the loop's start in this process. A script may create its EMA in the first."""
@@ -139,7 +140,7 @@ class BestFiles:
         if self._has_peers:
             self._unprotected = name
         elif lookup.exists(Path(path)) and not self._has_read_best:
-            refusal.refuse(OWN_BEST.format(name), OWN_BEST_HINT + RESUMED_HINT)
+            refusal.refuse(OWN_BEST.format(name), OWN_BEST_HINT)
 
     def _before_read(self, path: str, is_low_level: bool) -> None:
         self._has_read_best |= _is_best(path) or _is_best(os.path.dirname(path))
@@ -162,7 +163,7 @@ def _is_best(path: str) -> bool:
 def _may_hold_loss(part: Any) -> bool:
     """Returns whether an entry of `extra` has a place for a number. It calls no `state_dict`, which may communicate."""
     if not isinstance(part, torch.nn.Module):
-        return not is_scheduler_or_scaler(part)
+        return hasattr(part, "best") or not is_scheduler_or_scaler(part)  # as ReduceLROnPlateau has
     has_number = any(buffer.numel() == 1 and buffer.is_floating_point() for buffer in part.buffers())
     has_own_state = type(part).get_extra_state is not torch.nn.Module.get_extra_state
     return has_number or has_own_state

@@ -321,7 +321,7 @@ class _StepOrder:
         text = f"{name} steps after DiLoCo's inner optimizer ({inner}), so it loses its update in each sync step"
         hint = f"move the step() of {name} before that of the inner optimizer"
         if not self._is_resumed:
-            raise UsageError(text, hint)
+            refusal.raise_and_end_run(text, hint)
         warn("later_optimizer", f"{text}; {hint}")
 
 

@@ -12,7 +12,7 @@ import sys
 from typing import NoReturn
 
 from slurm_ft import env
-from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.errors import EXIT_PERMANENT, UsageError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime import progress
 from slurm_ft.util import lookup, private
@@ -42,6 +42,12 @@ def refuse(cause: str, hint: str) -> NoReturn:
 def end_run(cause: str, hint: str) -> None:
     """Has all replicas save, and then fails the run. This rank trains on until then."""
     progress.send("mistake", what=f"{cause}; {hint}")
+
+
+def raise_and_end_run(cause: str, hint: str) -> NoReturn:
+    """Raises UsageError, also without slurm-ft. After a commit, that alone would pass for a crash and be restarted."""
+    end_run(cause, hint)
+    raise UsageError(cause, hint)
 
 
 def refuse_new_run(key: str, cause: str, hint: str) -> None:

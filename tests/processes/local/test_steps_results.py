@@ -115,6 +115,12 @@ def test_a_best_loss_outside_extra_ends_the_run_which_goes_on_once_it_is_declare
     assert_step(final(run), total)
 
 
+def test_a_mistake_that_shows_after_a_commit_ends_the_run_without_a_restart(run):
+    code, log = run.start(command=command("--prefetches")).ended()
+    assert code == EXIT_PERMANENT and "without a prefetcher" in log
+    assert len(run.events(Kind.PROGRESSED)) == 1
+
+
 def test_a_finished_run_refuses_a_change_unless_there_is_more_to_train(run):
     def submit(*options):
         return run.start(command=command(*options)).ended()

@@ -54,6 +54,15 @@ def test_two_ranks_must_share_their_gradients(model, monkeypatch):
         ReplicatedOptimizer(model, sgd(model))
 
 
+def test_a_replicated_optimizer_cannot_be_the_inner_optimizer(manager, model):
+    inner = sgd(model)
+    optimizer = ReplicatedOptimizer(model, inner, manager=manager)
+    manager.interval = None
+    manager.train_in_intervals = lambda interval: setattr(manager, "interval", interval)
+    with LocalSGD(manager, model, inner, 5), pytest.raises(UsageError, match="cannot share its Manager with DiLoCo"):
+        optimizer.step()
+
+
 @pytest.mark.parametrize(("committed", "expected_average"), [(True, 2.0), (False, 1.0)])
 def test_a_failed_step_rolls_back_a_weight_average_but_not_a_counter(model, committed, expected_average):
     average = torch.nn.Module()

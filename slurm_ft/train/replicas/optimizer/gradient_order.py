@@ -22,6 +22,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import gradients
 from slurm_ft.train.patches.torch_internals import dtensor_shard, memory_key, write_count
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.runtime import refusal
 
 OWN_CLIPPING = "To clip each replica's own gradient, pass clips_average=False to ReplicatedOptimizer"
 
@@ -85,7 +86,7 @@ class GradientOrder:
 
     def _refuse(self, text: str, hint: str) -> None:
         if self._step.state.is_checked:
-            raise UsageError(text, hint)
+            refusal.raise_and_end_run(text, hint)
         warn("gradient_order", f"{text}; {hint}")
 
     # -- the course of a step

@@ -230,13 +230,14 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             Whether the step committed. After False, as when a replica was lost, continue with the next batch.
 
         Raises:
-            UsageError: A closure was passed, the backward pass came too late, the replicas' learning rates differ, or
-                the script accumulates gradients over several loops of a GlobalBatchLoader.
+            UsageError: A closure was passed, the backward pass came too late, the replicas' learning rates differ, the
+                script accumulates gradients over several loops of a GlobalBatchLoader, or DiLoCo uses the Manager.
             FloatingPointError: This replica's gradient was not finite 20 times in a row.
         """
         if closure is not None:
             raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
         self._check_outside_loader("step")
+        self._check_only_synchronizer()
         self.sync.order.check_before_step()
         if not self.sync.is_concluded:
             self.sync.average()
@@ -254,6 +255,14 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync.finish()
         return committed
 
+    def _check_only_synchronizer(self) -> None:
+        """DiLoCo's commits on the same Manager would count as training steps, which the loop then leaves out."""
+        if isinstance(self.sync, SyncStep) and self.sync.manager.interval is not None:
+            raise UsageError(
+                "ReplicatedOptimizer averages in every step, and cannot share its Manager with DiLoCo or LocalSGD",
+                "step the inner optimizer itself; see `slurm-ft docs replicas diloco`",
+            )
+
     def _check_schedule(self) -> None:
         state = self.sync.state
         resumed_at = state.rates.add(self.sync.current_step(), state.learning_rate())
@@ -264,9 +273,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if not self.sync.global_batch or not self.sync.state.is_checked:
             return
         if distance := self._update_distances.add(self.sync.current_step()):
-            cause = accumulation.CAUSE.format(distance)
-            refusal.end_run(cause, accumulation.HINT)
-            raise UsageError(cause, accumulation.HINT)
+            refusal.raise_and_end_run(accumulation.CAUSE.format(distance), accumulation.HINT)
 
     def average_gradients(self) -> None:
         """Averages the gradients across replicas ahead of `step`, for code of your own that reads or changes them.

@@ -79,7 +79,7 @@ def train(options):
             Path(f"step-{step}").touch()
         if options.exports and global_rank() == 0:
             torch.save([step, model.state_dict(), twin.state_dict()], f"export-{is_restart}-{step}.pt")
-        for inputs in loader:
+        for inputs in list(loader) if options.prefetches else loader:
             backward(model, inputs)
         has_committed = optimizer.step()
         done = optimizer.current_step()
@@ -128,6 +128,7 @@ def main():
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--load")
     parser.add_argument("--fsdp", action="store_true")
+    parser.add_argument("--prefetches", action="store_true")
     parser.add_argument("--exports", action="store_true")
     options = parser.parse_args()
     if options.fsdp:

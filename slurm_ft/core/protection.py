@@ -366,7 +366,7 @@ def _state_advice(state: StateDescription, setup: Setup, node: Cost) -> str | No
         return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
     if _has_peers(state, setup):
         use_keeper = "pass --keeper live" if setup.is_titan else "pass --keeper live; your own loop also needs keep()"
-        remedy = "sync more often" if in_memory else use_keeper
+        remedy = "sync more often" if in_memory or setup.is_shared else use_keeper  # --jobs rules out keepers
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
         return None if setup.is_shared else "no other replica is left to heal from (add a job with `slurm-ft join`)"

@@ -15,6 +15,7 @@ from slurm_ft.core.training_hangs import hang_timeout
 
 LOSS_INTERVAL = 600.0
 """Seconds between two alerts about the loss, which may flap."""
+WHEN_RESTARTED = "for when it is restarted, and --hang-after, see `slurm-ft docs how-it-works hangs`"
 
 
 class StallTimer:
@@ -114,7 +115,8 @@ class Alerts:
             return
         others_move = now - self._timers[None].step_times.moved_at < seconds / 2
         if replica is None or others_move:  # otherwise the run's alert covers this replica
-            self._note(replica, **notes.stalled(f"{subject} is stalled: no progress for {seconds:.0f} s", seconds))
+            text = f"{subject} is stalled: no progress for {seconds:.0f} s; {WHEN_RESTARTED}"
+            self._note(replica, **notes.stalled(text, seconds))
 
     def _check_loss(self, state: RunState, training: RunProgress, now: float) -> None:
         bad = _first_with_bad_loss(training)

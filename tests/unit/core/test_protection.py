@@ -46,6 +46,7 @@ SNAPSHOT = "since_snapshot"
         (replace(TORCHFT, resumes=True), replace(REPLICAS, absent=2, is_shared=True), [CHECKPOINT] * 3, ""),
         (TORCHFT, Setup(), ["unknown"] * 3, "--replicas 2"),
         (DILOCO, REPLICAS, ["since_sync", "since_sync", "unknown"], "--keeper live"),
+        (DILOCO, replace(REPLICAS, is_shared=True), ["since_sync", "since_sync", "unknown"], "sync more often"),
         (replace(DILOCO, live=True), REPLICAS, ["nothing", "since_sync", "unknown"], "sync more often"),
         (StateDescription(resumes=True), Setup(), [CHECKPOINT] * 3, "slurm_ft.train.keep"),
         (StateDescription(), replace(TWO_NODES, takes_requests=False, save_every="5"), ["unknown"] * 3, "on_save"),

@@ -256,6 +256,24 @@ def test_rpcs_of_slurmctld_are_counted():
 
 
 @pytest.mark.long
+@needs_torchft
+def test_a_join_and_a_leave_are_timed():
+    require_devcluster()
+    out, _ = run("join", "--repeat=1")
+    assert len(re.findall(r": -?\d+\.\d\d s \(", out)) == 3
+
+
+@pytest.mark.long
+@needs_torchft
+def test_one_job_and_several_get_through_a_queue_with_the_same_weights():
+    require_devcluster()
+    out, _ = run("backfill", "--only=light", "--steps=5")
+    rows = [line.strip("| ").split(" | ") for line in out.splitlines() if line.startswith("| light")]
+    assert [int(row[1]) for row in rows] == [1, 4]
+    assert all(float(row[-1]) < 1e-12 for row in rows)
+
+
+@pytest.mark.long
 def test_long_run_simulates_several_hours(tmp_path: Path) -> None:
     program = BENCH.parent / "experiments" / "long_run"
     argv = ["--replicas=6", "--days=0.3", "--faults=200", f"--folder={tmp_path / 'run'}"]

@@ -79,10 +79,11 @@ class LossWatch:
 
     def rise_to_nan(self, first: int, last: int) -> LossRise:
         """Returns the rise for a model that has had no finite gradient from step `first` to step `last`."""
+        last_update = max(first - 1, 1)
         if self.safe_step is None:
-            return LossRise(max(first - 1, 1), last, math.nan, math.inf, math.nan)
+            return LossRise(last_update, last, math.nan, math.inf, math.nan)
         level, limit = self._level_and_limit()
-        return LossRise(min(self.safe_step + 1, first), last, level, limit, math.nan)
+        return LossRise(min(self.safe_step + 1, last_update), last, level, limit, math.nan)
 
     def _level_and_limit(self) -> tuple[float, float]:
         ordered = sorted(loss for _, loss in self._window)

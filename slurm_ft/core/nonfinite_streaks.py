@@ -1,12 +1,13 @@
 """Decides whether the model is at fault when a replica fails after a streak of non-finite gradients.
 
-One streak may come from a faulty GPU, which the restart policy handles. A second one that continues or repeats it shows
-that the weights are ruined. Restarts could then go on until the last step without a single update, because each begins
-a new streak from a peer or a checkpoint of the same weights.
+One streak may come from a faulty GPU, which the restart policy handles. The weights are ruined if most replicas have
+it, or if the only replica has it again after a restart. Restarts could then go on until the last step without a single
+update, because each begins a new streak from a peer or a checkpoint of the same weights.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from slurm_ft.core.state import RunState, State
@@ -22,15 +23,18 @@ class Streak:
     first: int
     last: int
 
+    def adjoins(self, other: Streak) -> bool:
+        """Returns whether the two overlap, or one continues the other."""
+        return self.first <= other.last + 1 and other.first <= self.last + 1
 
-def confirms(streak: Streak, earlier: Streak, state: RunState) -> bool:
-    """Returns whether the two streaks together rule out the hardware."""
-    is_same_stretch = streak.first <= earlier.last + 1 and earlier.first <= streak.last + 1
-    if not is_same_stretch:
-        return False
-    if streak.replica != earlier.replica:
-        return True
-    has_restarted = streak.attempt != earlier.attempt
-    has_training_peer = any(peer.state is State.TRAINING for peer in state.replicas if peer.id != streak.replica)
-    may_yet_move = state.good_spare is not None and streak.hosts == earlier.hosts
-    return has_restarted and not has_training_peer and not may_yet_move
+
+def rules_out_hardware(streak: Streak, adjoining: Sequence[Streak], state: RunState) -> bool:
+    """Returns whether a streak and the earlier ones that adjoin it show a ruined model."""
+    affected = {streak.replica, *(earlier.replica for earlier in adjoining)}
+    spared = [peer for peer in state.replicas if peer.state is State.TRAINING and peer.id not in affected]
+    if len(affected) > 1:
+        return len(affected) > len(spared)
+    repeats = [earlier for earlier in adjoining if earlier.attempt != streak.attempt]
+    has_moved = any(earlier.hosts != streak.hosts for earlier in repeats)
+    may_yet_move = state.good_spare is not None and not has_moved
+    return bool(repeats) and not spared and not may_yet_move

@@ -14,7 +14,7 @@ from slurm_ft.core import rollbacks
 from slurm_ft.core.checkpoints import Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.loss_watch import LossWatch
-from slurm_ft.core.nonfinite_streaks import Streak, confirms
+from slurm_ft.core.nonfinite_streaks import Streak, rules_out_hardware
 from slurm_ft.core.rollback_state import LossRise, is_skipped
 from slurm_ft.core.state import Replica, State
 from slurm_ft.wire.protocol import Heartbeat, NonFiniteStreak
@@ -102,16 +102,16 @@ class LossMonitor:
         if not state.can_roll_back or state.rollback or sender.attempt != report["attempt"]:
             return
         streak = Streak(replica, sender.attempt, sender.hosts, report["first"], report["last"])
-        earlier_rises = [rise for earlier, rise in self._streaks.values() if confirms(streak, earlier, state)]
+        adjoining = {earlier: rise for earlier, rise in self._streaks.values() if streak.adjoins(earlier)}
         reporter = self._reporters.get(replica)
         watch = reporter.watch if reporter else self._furthest()
         own_rise = watch.rise_to_nan(streak.first, streak.last)
         self._streaks[replica] = (streak, own_rise)
-        if not earlier_rises:
+        if not rules_out_hardware(streak, list(adjoining), state):
             return
         self.is_stuck = True
         if state.loss_rise is None:
-            earliest = min([*earlier_rises, own_rise], key=lambda rise: rise.first)
+            earliest = min([*adjoining.values(), own_rise], key=lambda rise: rise.first)
             rise = replace(earliest, last=max(earliest.last, streak.last))
             self._supervisor.record(Kind.LOSS_ROSE, **asdict(rise), what=rise.description)
 

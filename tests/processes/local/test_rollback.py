@@ -95,6 +95,13 @@ def test_a_model_without_a_finite_gradient_is_rolled_back(run, replicas, loader)
     assert_result(run, range(44, 44 + rollback["skip"]))
 
 
+def test_a_rollback_gets_past_batches_that_give_no_finite_gradient(run):
+    poisoned = range(42, 49)
+    code, log = start(run, "--max-rollbacks=1", arguments=["--nan", "--poisoned", *map(str, poisoned)]).ended()
+    assert code == 0, log
+    poisoned_loop.assert_final_model(run.paths.root, range(41, 49), poisoned)
+
+
 def test_a_model_without_a_finite_gradient_ends_the_run_and_keeps_the_way_back(run):
     command = (PYTHON, poisoned_loop.__file__, "--overflows")
     code, log = run.start("--replicas=2", "--save-every=2", "--keep-saves=1", command=command).ended()

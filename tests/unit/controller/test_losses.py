@@ -13,10 +13,10 @@ from slurm_ft.core.transitions import observe
 
 
 class Run:
-    """Two replicas with a checkpoint of every tenth step."""
+    """Replicas with a checkpoint of every tenth step."""
 
-    def __init__(self):
-        replicas = tuple(Replica(number, (f"node{number}",), 1, state=State.TRAINING, attempt=1) for number in (0, 1))
+    def __init__(self, count=2):
+        replicas = tuple(Replica(n, (f"node{n}",), 1, state=State.TRAINING, attempt=1) for n in range(count))
         self.state = RunState(replicas, uses_torchft=True, can_roll_back=True)
         self.index = Index()
         self.monitor = LossMonitor(self, self.index)
@@ -124,3 +124,13 @@ def test_a_single_replica_shows_the_rise_by_a_restart_and_on_its_spare(run):
     run.restart(0, attempt=3, hosts=("other",))
     run.streak(0, 21, 40)
     assert (run.state.loss_rise.first, run.state.loss_rise.last) == (10, 40)
+
+
+def test_most_replicas_must_lack_a_finite_gradient_and_the_last_update_is_suspect():
+    run = Run(5)
+    run.train(1, 70, *[2.0] * 5)
+    for number in range(3):
+        assert run.state.loss_rise is None
+        run.streak(number, 51, 70)
+    assert run.state.loss_rise.first == 50
+    assert run.monitor.way_back().step == 40

@@ -18,6 +18,13 @@ def test_backfill_never_delays_the_first_waiting_job():
     assert list(cluster.started) == [jobs[0], jobs[3], jobs[5]]
 
 
+def test_a_reservation_counts_all_jobs_that_end_together():
+    cluster = replay.Cluster(8)
+    cluster.queue += [replay.Job(0, nodes, time, time) for nodes, time in [(3, 10), (3, 10), (5, 10), (2, 99)]]
+    cluster.schedule(0)
+    assert [job.nodes for job in cluster.queue] == [5]
+
+
 @pytest.mark.parametrize(("jobs", "days"), [(1, 2 + 7), (8, 2 + 6)])
 def test_small_jobs_train_while_half_of_the_cluster_is_taken(jobs, days):
     other = replay.Job(submitted=-DAY, nodes=4, duration=3 * DAY, time_limit=3 * DAY)

@@ -392,7 +392,9 @@ class SyncStep(Step):
             self._summary = self._summarize()
         else:
             self.nonfinite = self._explain_failed_vote()
-            self._nonfinite_steps.on_failed_vote(self.nonfinite, self.current_step())
+            leaves_data_behind = self.is_skipped and self.global_batch  # it commits after three tries
+            if not leaves_data_behind:
+                self._nonfinite_steps.on_failed_vote(self.nonfinite, self.current_step())
         self.ddp.own_extremes.clear()
         return committed
 

@@ -32,6 +32,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncated, is_zip
 from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.train.single_replica.presets.journal import COMPLETE, SYNCED, Journal, ObservedCheckpoint
@@ -58,11 +59,17 @@ def stamp(path: str) -> list[int] | None:
     return None if stat.S_ISDIR(status.st_mode) else [status.st_size, status.st_mtime_ns]
 
 
-def set_aside(path: str, is_torn: bool) -> Iterator[str]:
-    """Yields the new path, unless a torn checkpoint has been deleted instead."""
+def set_aside(path: str) -> Iterator[str]:
+    """Yields the new path, unless the file has been deleted instead.
+
+    Only a truncated file can be. A directory may hold files that are whole, or that the run has not written.
+    """
+    is_torn = os.path.isfile(path) and is_truncated(Path(path))
     move = kept_files.set_torn_aside if is_torn else kept_files.set_aside
     if moved := move(Path(path), SET_ASIDE):
         yield str(moved)
+    else:
+        warn(f"preset_deleted:{path}", f"{path} is truncated again, and was deleted")
 
 
 class CheckpointFiles:
@@ -269,14 +276,14 @@ class CheckpointFiles:
         archives = [places[path] for path in self.archives(state)]
         return self.checkpoint.state == SYNCED or all(map(has_valid_checksums, archives))
 
-    def restore(self, replacement_is_torn: bool) -> Iterator[str]:
+    def restore(self) -> Iterator[str]:
         """Puts the kept files back, and yields the new paths of those that it has moved out of the way."""
         kept = self.kept_files()
         stamps = self._journal.files(self.checkpoint)
         for path in self.on_disk():
             is_replaced = stamp(path) != stamp(kept[path]) if path in kept else is_checkpoint_name(path)
             if is_replaced:
-                yield from set_aside(path, replacement_is_torn)
+                yield from set_aside(path)
         for path in stamps:
             if not os.path.exists(path):
                 os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -285,11 +292,11 @@ class CheckpointFiles:
                 except OSError:
                     shutil.copy2(kept[path], path)
 
-    def discard(self, needed: Collection[str], is_torn: bool) -> Iterator[str]:
+    def discard(self, needed: Collection[str]) -> Iterator[str]:
         """Moves the checkpoint out of the program's sight, except for `needed` files, and yields the new paths."""
         for path in [self._path] if os.path.isdir(self._path) else self.on_disk():
             if path not in needed:
-                yield from set_aside(path, is_torn)
+                yield from set_aside(path)
 
 
 def release(checkpoint: ObservedCheckpoint, journal: Journal) -> None:

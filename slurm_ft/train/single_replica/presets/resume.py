@@ -83,9 +83,8 @@ def choose(preset: Preset, journal: Journal, training: str) -> ObservedCheckpoin
         if checkpoint.state == DISCARDED:
             continue
         files = CheckpointFiles(preset, checkpoint, journal)
-        overwriters = [later.checkpoint for later in rejected if later.checkpoint.path == checkpoint.path]
-        was_overwritten = bool(overwriters)
-        if _make_usable(files, overwriters):
+        was_overwritten = any(later.checkpoint.path == checkpoint.path for later in rejected)
+        if _make_usable(files, was_overwritten):
             debug(f"candidate: {checkpoint.path}: chosen, because step {checkpoint.step} is the newest intact one")
             chosen = files
             break
@@ -134,10 +133,8 @@ def _require_few_incomplete(preset: Preset, rejected: list[CheckpointFiles]) -> 
         raise CannotResume(cause, "they are intact. Correct the preset, and submit again with --run-dir")
 
 
-def _make_usable(files: CheckpointFiles, overwriters: list[ObservedCheckpoint]) -> bool:
-    """`overwriters` are the later, rejected checkpoints of the same path."""
+def _make_usable(files: CheckpointFiles, was_overwritten: bool) -> bool:
     checkpoint = files.checkpoint
-    was_overwritten = bool(overwriters)
     if checkpoint.state == BEGUN:  # rank 0 may have died between the end of the write and its next step
         if was_overwritten or not files.proves_itself or files.what_is_missing():
             return False
@@ -146,8 +143,7 @@ def _make_usable(files: CheckpointFiles, overwriters: list[ObservedCheckpoint]) 
         return not files.damage()  # a writer in the background may have added files that it did not finish
     if not files.can_restore():
         return files.is_intact() and not files.damage()
-    replacement_is_torn = was_overwritten and not any(later.is_complete for later in overwriters)
-    moved = list(files.restore(replacement_is_torn))
+    moved = list(files.restore())
     aside = f"; what had replaced it is now {moved[0]}" if moved else ""
     warn(
         f"preset_restored:{checkpoint.id}",
@@ -159,9 +155,7 @@ def _make_usable(files: CheckpointFiles, overwriters: list[ObservedCheckpoint]) 
 def _discard(files: CheckpointFiles, journal: Journal, chosen: CheckpointFiles | None, may_return: bool) -> None:
     checkpoint = files.checkpoint
     is_chosen_path = chosen is not None and chosen.checkpoint.path == checkpoint.path
-    is_torn = not checkpoint.is_complete and not may_return
-    needed = chosen.on_disk() if chosen else ()
-    moved = [] if is_chosen_path else list(files.discard(needed, is_torn))
+    moved = [] if is_chosen_path else list(files.discard(needed=chosen.on_disk() if chosen else ()))
     if moved:
         checkpoint.moved_to = moved[0] if may_return else ""
         warn(f"preset_torn:{checkpoint.id}", f"{checkpoint.path} is not known to be complete; it is now {moved[0]}")

@@ -80,6 +80,8 @@ def train(options):
             loss = model(batch)
             if options.overflows and model.weight.abs().max() > 100:
                 loss = loss * torch.inf
+            if options.nan and batch.abs().max() > 100:
+                loss = loss * torch.nan
             loss.backward()
         if optimizer.step():
             schedule.step()
@@ -98,5 +100,6 @@ if __name__ == "__main__":
     parser.add_argument("--poisoned", type=int, nargs="+", default=[POISONED])
     parser.add_argument("--stream", action="store_true")
     parser.add_argument("--overflows", action="store_true", help="the ruined model gives no finite gradient")
+    parser.add_argument("--nan", action="store_true", help="the poisoned batches give no finite gradient")
     parser.add_argument("--pauses", action="store_true", help="wait for the file `go` after the poisoned step")
     train(parser.parse_args())

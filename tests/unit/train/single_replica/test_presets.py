@@ -43,10 +43,17 @@ def test_torn_file_is_replaced_by_the_last_good_one(tmp_path):
     assert (program.resumed.step, read(tmp_path / "out/ckpt.pt")) == (5, "5")
 
 
-@pytest.mark.parametrize(("name", "pattern"), [("ckpt.pt", "ckpt.pt"), ("step_{}/a.pt", "step_{step}")])
-def test_a_checkpoint_that_is_torn_again_frees_the_room_for_the_next_try(tmp_path, name, pattern):
+@pytest.mark.parametrize(
+    ("name", "pattern", "kept"),
+    [
+        ("ckpt.pt", "ckpt.pt", (1, 0, 1, 0)),
+        ("step_{}.pt", "step_{step}.pt", (1, 0, 1, 0)),
+        ("step_{}/a.pt", "step_{step}", (1, 2)),
+    ],
+)
+def test_a_file_that_is_torn_again_is_deleted_but_no_directory(tmp_path, name, pattern, kept):
     program = Program(tmp_path, Preset(checkpoints=(pattern,))).train(5).save(name.format(5), "5")
-    for copies in (1, 0, 1, 0):
+    for copies in kept:
         program = program.train(5).save(name.format(10), "10", torn=True).restart()
         assert (program.resumed.step, read(tmp_path / name.format(5))) == (5, "5")
         assert len(list((tmp_path / files.SET_ASIDE).iterdir())) == copies

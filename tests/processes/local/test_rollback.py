@@ -78,7 +78,11 @@ def test_a_finished_run_goes_back_at_its_next_start_and_only_once(run):
 
 
 def test_the_run_saves_and_fails_when_its_rollbacks_are_used_up(run):
-    code, log = start(run, "--max-rollbacks=1", arguments=["--poisoned", "25", "70"]).ended()
+    start(run, "--max-rollbacks=1", arguments=["--poisoned", "25", "70"])
+    run.until(Kind.STOP_REQUESTED)
+    run.finish()  # it cannot save while it waits within a step
+    code, log = run.ended()
+    (run.folder / "finish").unlink()
     assert code == EXIT_PERMANENT
     assert "--max-rollbacks=1 is used up" in log
     assert last_save(run.paths.root).step >= 89

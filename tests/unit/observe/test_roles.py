@@ -144,7 +144,7 @@ def test_alerts_concern_the_program_until_its_last_step(step: int, stalls: list[
     for progress in ledger.training.replicas.values():
         progress.idle_nodes.add(0)
     noted = []
-    alerts = Alerts(60, lambda replica, **note: noted.append((replica, note["text"])))
+    alerts = Alerts(60, lambda replica, **note: noted.append((replica, note["text"].partition(";")[0])))
     alerts.check(ledger.state, ledger.training, 0)
     ledger.training.progress(0, {"step": step, "loss": math.nan})
     for now in (1, 9001):

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.control.campaign import healthy_replicas
-from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.alerts import WHEN_RESTARTED, Alerts
 from slurm_ft.controller.services.notify import notice
 from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind
@@ -144,9 +144,10 @@ def test_alerts_concern_the_program_until_its_last_step(step: int, stalls: list[
     for progress in ledger.training.replicas.values():
         progress.idle_nodes.add(0)
     noted = []
-    alerts = Alerts(60, lambda replica, **note: noted.append((replica, note["text"].partition(";")[0])))
+    alerts = Alerts(60, lambda replica, **note: noted.append((replica, note["text"])))
     alerts.check(ledger.state, ledger.training, 0)
     ledger.training.progress(0, {"step": step, "loss": math.nan})
     for now in (1, 9001):
         alerts.check(ledger.state, ledger.training, now)
-    assert noted == [(None, text) for text in (f"the loss is nan at step {step}", *stalls)]
+    with_hints = [f"{stall}; {WHEN_RESTARTED}" for stall in stalls]
+    assert noted == [(None, text) for text in (f"the loss is nan at step {step}", *with_hints)]
